@@ -48,7 +48,7 @@ jobs:
         - {kind: language, languages: [en], most_characters: 2000}
         - {kind: gopher_repetition}
         - {kind: gopher_quality}
-        - {kind: pii, version: 4, phones: true}
+        - {kind: pii}
         - {kind: structure_quality}
         - {kind: consent, unrecorded: keep}  # drops opt-outs; warns of documents that are no web pages
     sharding: {over: source}
@@ -69,11 +69,11 @@ jobs:
     inputs: {documents: clean.documents, clusters: clusters.clusters}
     sharding: {over: documents}
 
-  # Documents that share 12 words in a row with an item of the reported benchmarks are dropped.
+  # Documents that hold an item of the reported benchmarks are dropped.
   item_index:
     entry: tokenmill.data.decontaminate_jobs.run_index
     inputs: {items: items}
-    config: {ngram_words: 12, allow_empty: true}
+    config: {allow_empty: true}
     sharding: {mode: whole}
   decontaminate:
     entry: tokenmill.data.decontaminate_jobs.run_filter

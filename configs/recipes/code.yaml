@@ -12,8 +12,7 @@ name: code
 
 inputs:
   code: null  # a git checkout, a folder or glob of checkouts or archives, or rows of The Stack
-  # For decontamination, suites or benchmarks by name, or files: documents that share an n-gram with an item are
-  # dropped.
+  # For decontamination, suites or benchmarks by name, or files: documents that hold an item are dropped.
   evaluation_sets: []
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
@@ -70,13 +69,12 @@ jobs:
     inputs: {documents: dedup.documents}
     config:
       blocks:
-        - {kind: pii, version: 4, source_code: true}
+        - {kind: pii, source_code: true}
 
   # Decontamination, if evaluation sets are given.
   items:
     entry: tokenmill.data.decontaminate_jobs.run_index
     inputs: {items: evaluation_sets}
-    config: {ngram_words: 12}
     sharding: {mode: whole}
   decontaminate:
     entry: tokenmill.data.decontaminate_jobs.run_filter

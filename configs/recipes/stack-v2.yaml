@@ -67,6 +67,7 @@ jobs:
   items:
     entry: tokenmill.data.decontaminate_jobs.run_index
     inputs: {items: evaluation_sets}
+    config: {ngram_words: 12}  # any 12 words in a row, for the exact substrings of section 3.3
     sharding: {mode: whole}
   decontaminate:
     entry: tokenmill.data.decontaminate_jobs.run_filter

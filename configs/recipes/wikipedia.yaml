@@ -9,7 +9,7 @@ name: wikipedia
 
 inputs:
   dump: null  # an Enterprise snapshot or pages-articles, whole or in parts: a path, a glob or a list
-  # For decontamination, suites or benchmarks by name, or files: articles that share an n-gram with an item are dropped.
+  # For decontamination, suites or benchmarks by name, or files: articles that hold an item are dropped.
   evaluation_sets: []
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
@@ -48,7 +48,6 @@ jobs:
   items:
     entry: tokenmill.data.decontaminate_jobs.run_index
     inputs: {items: evaluation_sets}
-    config: {ngram_words: 12}
     sharding: {mode: whole}
   decontaminate:
     entry: tokenmill.data.decontaminate_jobs.run_filter

@@ -1,5 +1,6 @@
-"""Decontamination finds evaluation items in documents, and agrees with a naive n-gram search."""
+"""Decontamination by n-grams, as in published recipes, agrees with a naive search."""
 
+import functools
 import gzip
 import hashlib
 import itertools
@@ -14,13 +15,9 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from tokenmill.data.decontaminate import (
-    Decontaminate,
-    DecontaminateConfig,
-    IndexedItem,
-    NgramIndex,
-    write_index,
-)
+from tokenmill.data.contamination.index import IndexedItem
+from tokenmill.data.contamination.ngrams import NgramIndex, write_ngram_index
+from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
 from tokenmill.data.decontaminate_jobs import (
     DecontaminateJobConfig,
     NgramIndexConfig,
@@ -38,6 +35,8 @@ Whole = Callable[..., tuple[Piece, ...]]
 PortFiles = Callable[[Task, str], list[Path]]
 MakeTask = Callable[..., Task]
 MakeIndex = Callable[..., Path]
+
+by_ngrams = functools.partial(NgramIndexConfig, ngram_words=12)
 
 QUESTION = "Which of these two rivers, the Rhine or the Elbe, is longer than 1,000 kilometres in all?"
 ITEMS = [
@@ -61,7 +60,7 @@ def make_index(make_task: MakeTask, port_files: PortFiles, whole: Whole, tmp_pat
         path.write_bytes(gzip.compress("".join(json.dumps(item) + "\n" for item in items).encode()))
         more = {name: whole(file) for name, file in inputs.items()}
         task = make_task(f"index{next(numbers)}", items=whole(path), **more)
-        run_index(config or NgramIndexConfig(), task)
+        run_index(config or by_ngrams(), task)
         return port_files(task, "index")[0]
 
     return make
@@ -93,26 +92,6 @@ def test_decontamination_matches_12_word_ngrams_ignoring_case_and_number_values(
     assert judge(index, QUESTION, min_ngrams=7)[0] is None
 
 
-@pytest.mark.not_quick
-def test_chinese_eval_item_is_found_only_if_document_languages_includes_chinese(
-    make_index: MakeIndex,
-) -> None:
-    pytest.importorskip("rjieba")
-    question = "长江和黄河是中国最长的两条河流，请问其中哪一条流经的省份更多，并且最后注入东海？"
-    items = [*ITEMS, {"id": "q3", "question": question}]
-
-    def find(text: str, language: str, *languages: str) -> object:
-        index = make_index(items, NgramIndexConfig(document_languages=languages))
-        document = Document(id="d", text=text, metadata={"language": language})
-        Decontaminate(DecontaminateConfig(index_path=str(index))).judge(document)
-        return document.metadata.get("contaminated_by")
-
-    page = f"今天的地理题如下。{question}答案见下一页。"
-    assert find(page, "zh") is None
-    assert find(page, "zh", "zh") == "rivers/q3"
-    assert find(QUESTION, "en", "zh") == find(QUESTION, "de", "zh") == "rivers/q1"
-
-
 def test_decontamination_mask_replaces_only_the_text_shared_with_an_eval_item(make_index: MakeIndex) -> None:
     reason, document = judge(
         make_index(), f"Before it. {QUESTION} After it.", action="mask", replacement="[…]"
@@ -128,9 +107,9 @@ def test_decontamination_without_evaluation_sets_builds_an_empty_index(
 ) -> None:
     task = make_task("none")
     with pytest.raises(InputError, match="no such input"):
-        run_index(NgramIndexConfig(), task)
+        run_index(by_ngrams(), task)
     task.job = replace(task.job, inputs={"items": "evaluation_sets"})
-    run_index(NgramIndexConfig(), task)
+    run_index(by_ngrams(), task)
     [index] = port_files(task, "index")
     assert len(NgramIndex(str(index)).ngrams) == 0
     reason, document = judge(index, QUESTION)
@@ -142,24 +121,24 @@ def test_ngrams_span_question_and_answer_only_if_a_template_joins_the_fields(mak
     overlap = "is longer than 1,000 kilometres in all? the Elbe, which ends near Cuxhaven"
     assert judge(make_index(), overlap)[0] is None
     joined = TaskConfig(files="rivers*", name="waters", texts=("{question} {choices.text}",))
-    reason, document = judge(make_index(config=NgramIndexConfig(tasks=(joined,))), overlap)
+    reason, document = judge(make_index(config=by_ngrams(tasks=(joined,))), overlap)
     assert (reason, document.metadata["contaminated_by"]) == ("contaminated", "waters/q1")
     answers = TaskConfig(texts=("{choices.text}",))
-    with pytest.raises(InputError, match="long enough"):
-        make_index(config=NgramIndexConfig(tasks=(answers,)))
+    with pytest.raises(InputError, match="long and distinct enough"):
+        make_index(config=by_ngrams(tasks=(answers,)))
 
 
 @pytest.mark.not_quick
 def test_chinese_eval_item_is_masked_when_its_task_language_is_chinese(make_index: MakeIndex) -> None:
     pytest.importorskip("rjieba", reason="pip install 'tokenmill[languages]' for words of Chinese")
     question = "河流经过老城，春天淹没低处的田野，人们从第一座磨坊时起就筑墙。"
-    index = make_index([{"q": question}], NgramIndexConfig(tasks=(TaskConfig(language="zh"),)))
+    index = make_index([{"q": question}], by_ngrams(tasks=(TaskConfig(language="zh"),)))
     block = Decontaminate(DecontaminateConfig(index_path=str(index), action="mask", replacement="…"))
     document = Document(id="d", text=f"前面的话。{question}后面的话。", metadata={"language": "zh"})
     assert block.judge(document) is None
     assert document.text.startswith("前面的话。…")
     assert document.text.endswith("。后面的话。")
-    assert document.metadata["contaminated_by"] == "rivers/1"
+    assert document.metadata["contaminated_by"] == "rivers/row 1"
 
 
 def test_ngram_index_omits_allowlisted_ngrams_and_those_shared_by_many_items(
@@ -167,33 +146,14 @@ def test_ngram_index_omits_allowlisted_ngrams_and_those_shared_by_many_items(
 ) -> None:
     form = "Which of the following sentences says best what the text above is about, as a whole:"
     items = [{"question": f"{form} number {letter}"} for letter in ("one", "two", "three", "four")]
-    index = NgramIndex(str(make_index(items, NgramIndexConfig(max_items=3))))
-    assert judge(make_index(items, NgramIndexConfig(max_items=3)), form)[0] is None
-    assert judge(make_index(items, NgramIndexConfig(max_items=4)), form)[0] == "contaminated"
+    index = NgramIndex(str(make_index(items, by_ngrams(max_items=3))))
+    assert judge(make_index(items, by_ngrams(max_items=3)), form)[0] is None
+    assert judge(make_index(items, by_ngrams(max_items=4)), form)[0] == "contaminated"
     assert len(index.ngrams) == 4
-    assert [item.id for item in index.items] == ["1", "2", "3", "4"]
+    assert [item.id for item in index.items] == ["row 1", "row 2", "row 3", "row 4"]
     allowed = tmp_path / "allowed.txt"
     allowed.write_text(f"{form}\n")
-    assert judge(make_index(items, NgramIndexConfig(allowed="allowed"), allowed=allowed), form)[0] is None
-
-
-@pytest.mark.parametrize(("max_items", "is_warned"), [(10, True), (11, False), (0, False)])
-def test_index_warns_of_templated_items_that_keep_no_ngram(make_task, whole, tmp_path, max_items, is_warned):
-    template = "A train leaves at {} with 121 passengers, and 34 more get on. How many of the seats are free?"
-    questions = ["Too short.", ITEMS[0]["question"], *map(template.format, range(11))]
-    path = tmp_path / "trains.jsonl"
-    path.write_text("".join(json.dumps({"question": question}) + "\n" for question in questions))
-    task = make_task("items", items=whole(path))
-    run_index(NgramIndexConfig(max_items=max_items), task)
-    assert ("cannot find 11 of 13 items, such as item 3 of" in str(task.report.figures)) == is_warned
-
-
-def test_index_of_only_templated_items_fails_with_advice_on_max_items(make_task, whole, tmp_path):
-    template = "A train leaves at {} with 121 passengers, and 34 more get on. How many of the seats are free?"
-    path = tmp_path / "trains.jsonl"
-    path.write_text("".join(json.dumps({"question": template.format(hour)}) + "\n" for hour in range(11)))
-    with pytest.raises(InputError, match="max_items=0"):
-        run_index(NgramIndexConfig(), make_task("items", items=whole(path)))
+    assert judge(make_index(items, by_ngrams(allowed="allowed"), allowed=allowed), form)[0] is None
 
 
 def test_decontamination_job_drops_the_same_documents_as_a_naive_ngram_search(
@@ -207,7 +167,7 @@ def test_decontamination_job_drops_the_same_documents_as_a_naive_ngram_search(
     # Make random evaluation items, and documents that quote longer and longer prefixes of them.
     items = [{"q": words(chance.randrange(5, 14))} for _ in range(60)]
     texts = [words(chance.randrange(40)) + " " + items[i]["q"][: i // 2] + " " + words(9) for i in range(60)]
-    config = NgramIndexConfig(ngram_words=5, max_items=0)
+    config = by_ngrams(ngram_words=5, max_items=0)
 
     # Find the clean documents by a naive search for the items' 5-grams.
     known = {
@@ -245,7 +205,7 @@ def test_ngram_index_file_matches_golden_bytes_and_damage_is_detected(tmp_path: 
     path = tmp_path / "a.ngrams"
     ngrams = np.array([5, 1 << 63], np.uint64)
     with path.open("wb") as file:
-        write_index(
+        write_ngram_index(
             file,
             ngrams,
             np.array([1, 0], np.uint32),
@@ -274,23 +234,23 @@ def test_ngram_index_file_matches_golden_bytes_and_damage_is_detected(tmp_path: 
 def test_decontamination_rejects_invalid_config_unreadable_items_and_a_missing_index(
     make_index: MakeIndex, make_task: MakeTask, whole: Whole, tmp_path: Path
 ) -> None:
-    with pytest.raises(ConfigError, match="at least one word"):
-        make_index(config=NgramIndexConfig(ngram_words=0))
+    with pytest.raises(ConfigError, match="ngram_words"):
+        make_index(config=by_ngrams(ngram_words=-1))
     with pytest.raises(ConfigError, match="not match the file pattern of any evaluation set"):
-        make_index(config=NgramIndexConfig(tasks=(TaskConfig(files="lakes*"),)))
+        make_index(config=by_ngrams(tasks=(TaskConfig(files="lakes*"),)))
     with pytest.raises(ConfigError, match=r"lacks a field[\s\S]*answer"):
-        make_index(config=NgramIndexConfig(tasks=(TaskConfig(texts=("{answer}",)),)))
+        make_index(config=by_ngrams(tasks=(TaskConfig(texts=("{answer}",)),)))
     broken = tmp_path / "broken.jsonl"
     broken.write_text("{\n")
     with pytest.raises(InputError, match=r"rows cannot be read[\s\S]*broken.jsonl at 0"):
-        run_index(NgramIndexConfig(), make_task("index", items=whole(broken)))
+        run_index(by_ngrams(), make_task("index", items=whole(broken)))
     with pytest.raises(InputError, match="one n-gram index"):
         run_filter(
             DecontaminateJobConfig(), make_task("filter", documents=whole(broken), index=whole(broken))
         )
     with pytest.raises(ConfigError, match="needs an index"):
         Decontaminate(DecontaminateConfig())
-    with pytest.raises(InputError, match="index is missing"):
+    with pytest.raises(InputError, match="is missing"):
         Decontaminate(DecontaminateConfig(index_path=str(tmp_path / "none.ngrams")))
 
 
@@ -305,11 +265,11 @@ def test_index_of_piqa_and_openbookqa_flags_a_quoted_item_but_not_unrelated_text
         TaskConfig(files="openbookqa*", texts=("{question_stem} {choices.text}",)),
     )
     task = make_task("index", items=whole(*files))
-    run_index(NgramIndexConfig(tasks=tasks), task)
+    run_index(by_ngrams(tasks=tasks), task)
     [path] = port_files(task, "index")
     item = json.loads(gzip.decompress(files[0].read_bytes()).splitlines()[0])
     reason, document = judge(path, f"A page. {item['goal']} {item['sol2']} More of it.")
-    assert (reason, document.metadata["contaminated_by"]) == ("contaminated", "piqa/1")
+    assert (reason, document.metadata["contaminated_by"]) == ("contaminated", "piqa/row 1")
     book = " ".join(
         ["In the beginning God created the heaven and the earth, and the earth was waste and void"] * 3
     )
@@ -322,7 +282,7 @@ def test_parquet_and_jsonl_evaluation_sets_give_identical_ngram_indexes(
     path = tmp_path / "rivers.test.parquet"
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(ITEMS), path)
     task = make_task("table", items=whole(path))
-    run_index(NgramIndexConfig(), task)
+    run_index(by_ngrams(), task)
     [index] = port_files(task, "index")
     assert index.read_bytes() == make_index().read_bytes()
 
@@ -339,7 +299,7 @@ def test_item_in_a_script_without_spaces_is_found_in_rows_with_one_or_several_te
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     reader = ReaderConfig(text_key=columns[0], more_text_keys=columns[1:])
 
-    index = make_index([*ITEMS, {"question": question}], NgramIndexConfig(split_by_script=True))
+    index = make_index([*ITEMS, {"question": question}], by_ngrams())
     block = Decontaminate(DecontaminateConfig(index_path=str(index)))
     kept = block.run(read_documents(whole(tmp_path / "rows.jsonl"), reader))
     assert [document.text.split()[0] for document in kept] == [other]

@@ -14,7 +14,7 @@ import pytest
 import tokenmill
 from tokenmill.cli.generate import GenerateOptions, _read_rows, _take_prompts
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.decontaminate_jobs import TaskConfig, _items_of
+from tokenmill.data.decontaminate_jobs import TaskConfig, _read_file
 from tokenmill.data.formats.account import Account
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.removal.request import Request
@@ -148,8 +148,8 @@ def of_items(piece):
 
 
 def of_decontamination(piece):
-    found = _items_of(piece, TaskConfig(), ReaderConfig())
-    return [dict(zip(CELLS[0], texts, strict=True)) for _, texts in found]
+    found = _read_file(piece, TaskConfig(), ReaderConfig())
+    return [dict(zip(CELLS[0], row.texts, strict=True)) for row in found]
 
 
 def of_generate(piece, **flags):

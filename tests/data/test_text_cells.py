@@ -12,7 +12,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tokenmill.data.decontaminate import DecontaminateConfig, IndexedItem, write_index
+from tokenmill.data.contamination.index import IndexedItem
+from tokenmill.data.contamination.ngrams import write_ngram_index
+from tokenmill.data.decontaminate import DecontaminateConfig
 from tokenmill.data.document import Document, to_line
 from tokenmill.data.extract import ExtractConfig
 from tokenmill.data.filters.base import Filter
@@ -360,7 +362,7 @@ def test_decontamination_searches_system_messages_and_tool_calls(tmp_path, run_p
     ngrams = np.sort(ngram_hashes(lexicon().words(item).normal_hashes, 4))
     with (tmp_path / "index").open("wb") as file:
         items = [IndexedItem(task="exam", id="1", text=item)]
-        write_index(file, ngrams, np.zeros(len(ngrams), np.uint32), items, ngram_words=4)
+        write_ngram_index(file, ngrams, np.zeros(len(ngrams), np.uint32), items, ngram_words=4)
 
     def build_rows(text):
         calls = [*chat("Hi"), call(args={"query": f"Find {text}"})]

@@ -4,6 +4,7 @@ import pytest
 import yaml
 
 from tokenmill.config.values import build, plain
+from tokenmill.data.decontaminate_jobs import NgramIndexConfig
 from tokenmill.data.extract import ExtractConfig
 from tokenmill.data.filters.consent import RobotsTxtConfig
 from tokenmill.data.filters.pii import PiiConfig
@@ -29,6 +30,7 @@ from tokenmill.training.parallel_config import ParallelConfig
         ({"version": 2}, SecretsConfig()),
         ({}, ExtractConfig(extractor="fast")),
         ({}, RobotsTxtConfig()),
+        ({"split_by_script": True, "document_languages": ["zh"]}, NgramIndexConfig(ngram_words=12)),
         ({"licence_version": 2}, ReaderConfig(format="code")),
     ],
 )
@@ -59,4 +61,5 @@ def test_saved_command_gets_the_options_that_replace_deleted_ones():
     }
     assert upgrade_recipe_text("version: 1  # mine", "a.yaml") == "version: 1  # mine"
     overrides = ["a.parallel.shard_optimizer=true", "a.blocks.secrets.version=2", "a.seed=1_000"]
+    overrides.append("jobs.items.config.document_languages=[zh]")
     assert upgrade_overrides(overrides) == ("a.seed=1_000",)

@@ -341,11 +341,6 @@ def test_missing_package_for_language_is_reported_before_the_run(
         load("web", *given, need_inputs=True)
 
 
-def test_language_option_passes_chinese_and_japanese_to_decontamination_index():
-    assert load("web", "language=[de,ja,zh]")["items"].config["document_languages"] == ["zh", "ja"]
-    assert load("web", "language=de")["items"] == load("web")["items"]
-
-
 def test_korean_text_passes_filters_without_kiwi_word_splitter(shared_data, caplog):
     job = load("web", "language=ko")["filter"]
     assert "kiwi" in caplog.text

@@ -32,6 +32,7 @@ Reading, writing and blocks:
     removal_rules/           keeps removed documents out of every job
     extract, decontaminate   the blocks that extract the main text of a page, and that find benchmark items
     source_files/, wiki/     the readers of source code and of Wikipedia
+    contamination/           scores how much of a benchmark item a text holds
     multilingual/            names of languages
     filters/                 blocks that drop or edit documents
     classifiers/             the models that filters run
@@ -45,6 +46,7 @@ Foundations:
     datatrove_blocks/        faster word splitting for the blocks of a datatrove script
     heldout, user_values     the choice of held-out documents; the columns that a removal and a search read
     guard, batches           process documents in batches; skip and report a document that fails
+    document_sources         gives each document its source, and counts documents by source
     document, row_layout     the document class, and where a document stores the columns of its source row
     table_rows               distinguishes the rows of tables from pages
     row_text                 writes a changed text back into the columns that it was joined from

@@ -1,11 +1,12 @@
-"""Decontamination jobs: index the n-grams of evaluation sets, then filter documents against the index.
+"""Decontamination jobs: index the items of evaluation sets, then filter documents against the index.
 
-    items ──────────────> run_index ──> index/items.ngrams
-                                              │
-    documents ──────────> run_filter <────────┘ ──> documents, rejected
+    items ──────> run_index ──> index/items.ngrams ──┬─────────────────────────┐
+                                                     ▼                         ▼
+    documents ──┬──────────────────────────────> run_counts ──> counts ──> run_filter ──> documents, rejected
+                └──────────────────────────────────────────────────────────────┘
 
-N-grams that many items share (question templates) or that occur in an allowlist do not identify an item and
-are not indexed.
+``run_counts`` finds the text of items that many documents share. ``recipes.corpus.shared_text`` adds it to a
+recipe.
 """
 
 import fnmatch
@@ -13,35 +14,50 @@ import functools
 import itertools
 import operator
 import re
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
+import orjson
 
-from tokenmill.config.values import added
+from tokenmill import storage
+from tokenmill.config.values import added, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import run_blocks
-from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, IndexedItem, write_index
-from tokenmill.data.document import Document
+from tokenmill.data.contamination.index import (
+    EXTENSION,
+    MAX_ITEMS,
+    SHOWN_CHARACTERS,
+    IndexedItem,
+    build_index,
+    read_index,
+    write_index,
+)
+from tokenmill.data.contamination.items import Item, item_of, name_row
+from tokenmill.data.contamination.ngrams import assign_owners, hash_ngrams, write_ngram_index
+from tokenmill.data.contamination.search import count_covered_words
+from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
+from tokenmill.data.document import ByteSink
 from tokenmill.data.formats.lines import text_lines
-from tokenmill.data.readers import ReaderConfig
+from tokenmill.data.readers import ReaderConfig, read_batches
+from tokenmill.data.row_text import has_joined_text, read_cells
 from tokenmill.data.rows import is_table, read_records
-from tokenmill.data.words import Hashes, words_of
-from tokenmill.data.words.chunks import ngram_hashes
-from tokenmill.data.words.languages import check_code, list_unspaced_languages, segmentation_of, segmenter
+from tokenmill.data.task_reading import account_of
+from tokenmill.data.words.languages import check_code
 from tokenmill.data.writers import WriterConfig
-from tokenmill.errors import ConfigError, InputError, MissingExtraError
+from tokenmill.errors import ConfigError, InputError, VersionError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.listing.file_columns import load_columns, without_text
 
-EXTENSION = ".ngrams"
-
 # A placeholder in a text template, such as {question} or {choices.text}.
 _FIELD = re.compile(r"\{([\w.]+)\}")
-_SHOWN_CHARACTERS = 300
+_COUNTS_VERSION = 1
+_MAX_COUNTING_SHARDS = 1000
+"""Each task of the filter reads the counts of every shard."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,13 +71,13 @@ class TaskConfig:
     texts: tuple[str, ...] = ()
     """Templates for the texts to index, such as "{question} {choices.text}".
 
-    A field that holds a list gives one text for each of its strings. If there are no templates, every string
-    of the item is indexed separately.
+    A field that holds a list gives one text for each of its strings. If there are no templates, the names of
+    the fields tell the question from its answers.
     """
     language: str = ""
-    """Language code of the items, which selects the word splitter; empty: English."""
+    """With ``ngram_words``, the language code that selects the items' word splitter; empty: English."""
     id: str = "id"
-    """Field that holds the item's name. An item without it is named by its number in the file."""
+    """Field that holds the item's name. Without it, ``task_id``, a similar field or the row's number does."""
 
     def __post_init__(self) -> None:
         check_code(self.language, "language")
@@ -69,44 +85,34 @@ class TaskConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class NgramIndexConfig:
-    """Settings of the job that builds the n-gram index."""
+    """Settings of the job that builds the index."""
 
     items: str = "items"
     """Name of the input with the evaluation sets: JSON lines, Parquet, Arrow, CSV or Excel. A missing
     optional input yields an empty index."""
     tasks: tuple[TaskConfig, ...] = (TaskConfig(),)
     """The evaluation sets. A file belongs to the first set whose pattern matches its name."""
-    ngram_words: int = 12
-    """Words per n-gram; shorter texts are not detected."""
-    max_items: int = 10
-    """Ignore n-grams that occur in more items than this; 0: no limit."""
+    ngram_words: int = 0
+    """0 scores each item by the share of its words that a document covers. Another value selects the rule of
+    published recipes, under which any this many words in a row are a match."""
+    max_items: int = MAX_ITEMS
+    """A question, an answer or an n-gram that more items have identifies none of them; 0: no limit."""
     allowed: str = ""
-    """Name of an input with lines of text whose n-grams are not indexed. Empty means no allowlist."""
+    """Name of an input with lines of text that documents may share with items. Empty means no allowlist."""
     allow_empty: bool = added(False)
-    """If no item is long enough to be found, warn instead of failing."""
-    document_languages: tuple[str, ...] = added(())
-    """Languages of the documents, whose word splitters are also applied to the items.
-
-    This matters for scripts that are written without spaces.
-    """
-    split_by_script: bool = added(False)
-    """Also split each item with the word splitters of its scripts, such as Chinese, Japanese or Thai.
-
-    This is for a corpus whose languages are not known in advance.
-    """
+    """Do not fail if no item can be found."""
     encoding: str = added("")
     """Encoding of evaluation sets that are not UTF-8, such as ``cp1252``."""
     sheet: str = added("")
     """Sheet to read from an Excel workbook. If empty, the only visible sheet with values is read."""
 
     def __post_init__(self) -> None:
-        for language in self.document_languages:
-            check_code(language, "document_languages")
+        check_range(self, "ngram_words", "max_items", at_least=0)
 
 
 @dataclass(frozen=True, kw_only=True)
 class DecontaminateJobConfig:
-    """Settings of the job that filters documents against an n-gram index."""
+    """Settings of the job that filters documents against an index."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
     """Reader options."""
@@ -116,156 +122,100 @@ class DecontaminateJobConfig:
     """Treatment of contaminated documents."""
     writer: WriterConfig = field(default_factory=WriterConfig)
     """Output ports and format."""
+    counts: str = added("")
+    """Name of the input with the counts of the text that documents share. Recipes set it themselves."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class CountsConfig:
+    """Settings of the job that counts the text of items that documents share."""
+
+    reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
+    """Reader options."""
+    index: str = "index"
+    """Name of the input with the index."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Row:
+    """A row of an evaluation set."""
+
+    item: Item
+    texts: list[str]
+    """The texts whose n-grams are indexed with ``ngram_words``."""
+    language: str
 
 
 @role("benchmark_index")
 @ports(lambda config: Ports(needs=(config.items, *filter(None, [config.allowed])), gives=("index",)))
 def run_index(config: NgramIndexConfig, task: Task) -> None:
-    """Build an index of the n-grams of all benchmark items.
+    """Build an index of all benchmark items, and count those that cannot be found.
 
     The job runs as one shard (``mode: whole``).
 
     Raises:
-        ConfigError: ``ngram_words`` is below 1, a file matches no evaluation set, or an item lacks a field.
-        InputError: a file cannot be read, or no n-gram is left for the index.
+        ConfigError: a file matches no evaluation set, or an item lacks a field.
+        InputError: a file cannot be read, or no item can be found.
     """
-    if config.ngram_words < 1:
-        raise ConfigError(
-            "an n-gram must have at least one word", where=task.job.name, got=str(config.ngram_words)
-        )
-    items: list[IndexedItem] = []
-    # One array per item. The empty first array lets np.concatenate work if there are no items.
-    hashes: list[Hashes] = [np.empty(0, np.uint64)]
-    num_short: dict[str, int] = {}  # evaluation set -> number of items without any n-gram
-    for item, texts, item_language in _items(config, task):
-        per_text = [ngrams for text in texts for ngrams in _hash_in_languages(text, {item_language}, config)]
-        items.append(item)
-        hashes.append(np.unique(np.concatenate([np.empty(0, np.uint64), *per_text])))
-        num_short.setdefault(item.task, 0)
-        if len(hashes[-1]) == 0:
-            num_short[item.task] += 1
-
-    # Leave out the n-grams that too many items share, and those in the allowlist.
-    ngrams, owners, num_common = _assign_owners(hashes, config.max_items)
-    _warn_of_unindexed_items(items, hashes[1:], ngrams, config, task)
-    is_allowed = np.isin(ngrams, _allowed_ngrams(config, task))
-    ngrams = ngrams[~is_allowed]
-    owners = owners[~is_allowed]
-    if not len(ngrams) and num_common and not config.allow_empty:
-        raise InputError(
-            f"no n-gram is left to search for, since those in more than {config.max_items} items are ignored",
-            where=task.job.name,
-            fix=f"--set jobs.{task.job.name}.config.max_items=0",
-        )
-    if not len(ngrams) and task.inputs(config.items) and not config.allow_empty:
-        raise InputError(
-            "no item of the evaluation sets is long enough to form an n-gram",
-            where=task.job.name,
-            expected=f"at least {config.ngram_words} words",
-            fix="check that `texts` names the right fields, or use shorter n-grams: "
-            f"--set jobs.JOB.config.ngram_words={max(1, config.ngram_words // 2)}",
-        )
-    if items and not len(ngrams):
-        task.log.warning(
-            "no evaluation item has a distinctive n-gram of %d words: no contamination will be found",
-            config.ngram_words,
-        )
+    rows = list(_read_rows(config, task))
+    allowed_pieces = pieces_of(task, config.allowed) if config.allowed else ()
+    allowed = [line for piece in allowed_pieces for line in text_lines(piece.url)]
+    write = _write_ngrams if config.ngram_words else _write_items
     with task.output(f"index/items{EXTENSION}") as output:
-        write_index(output, ngrams, owners, items, ngram_words=config.ngram_words)
-    task.counters.add("index/items", len(items))
-    task.counters.add("index/ngrams", len(ngrams))
-    task.counters.add("index/ngrams_of_many_items", num_common)
-    task.counters.add("index/ngrams_allowed", int(is_allowed.sum()))
-    # Report how many items of each evaluation set are too short to be detected.
-    set_names = [item.task for item in items]
-    rows = [[name, set_names.count(name), count] for name, count in sorted(num_short.items())]
-    task.report.table("Evaluation sets", columns=["set", "items", "too short to be found"], rows=rows)
-    too_short = [name for name, count in sorted(num_short.items()) if count == set_names.count(name)]
-    if too_short and len(ngrams):  # if the whole index is empty, the filter job warns instead
-        text = (
-            f"No item of {', '.join(too_short)} has {config.ngram_words} words, so decontamination cannot "
-            f"find them. Use shorter n-grams with --set jobs.{task.job.name}.config.ngram_words=N."
+        unfindable = write(output, rows, allowed, config)
+        if len(unfindable) == len(rows) and task.inputs(config.items) and not config.allow_empty:
+            raise InputError(
+                "no item of the evaluation sets is long and distinct enough to be found",
+                where=task.job.name,
+                expected=f"at least {config.ngram_words} words in a row that few items share"
+                if config.ngram_words
+                else "a question of 12 words, or a shorter one with its answer",
+                fix=f"--set jobs.{task.job.name}.config.ngram_words=0, which scores each item"
+                if config.ngram_words
+                else "name the columns of the question and the answer, as in FILE#text=question,answer",
+            )
+    task.counters.add("index/items", len(rows))
+    task.counters.add("index/unfindable_items", len(unfindable))
+    if rows:
+        totals = Counter(row.item.task for row in rows)
+        missing = Counter(rows[number].item.task for number in unfindable)
+        table = [[name, totals[name], missing[name]] for name in sorted(totals)]
+        task.report.table("Evaluation sets", columns=["set", "items", "cannot be found"], rows=table)
+
+
+def _write_items(sink: ByteSink, rows: list[_Row], allowed: list[str], config: NgramIndexConfig) -> list[int]:
+    """Write an index that scores items, and return the positions of the rows that cannot be found."""
+    index = build_index([row.item for row in rows], max_items=config.max_items, allowed=allowed)
+    write_index(sink, index)
+    return index.unfindable
+
+
+def _write_ngrams(
+    sink: ByteSink, rows: list[_Row], allowed: list[str], config: NgramIndexConfig
+) -> list[int]:
+    """Write an index of n-grams, and return the positions of the rows that cannot be found."""
+    item_ngrams = [hash_ngrams(row.texts, config.ngram_words, row.language) for row in rows]
+    ngrams, owners = assign_owners(item_ngrams, config.max_items)
+    for language in {eval_set.language for eval_set in config.tasks}:
+        is_kept = ~np.isin(ngrams, hash_ngrams(allowed, config.ngram_words, language))
+        ngrams = ngrams[is_kept]
+        owners = owners[is_kept]
+    items = [
+        IndexedItem(
+            task=row.item.task, id=row.item.id, text=max(row.texts, key=len, default="")[:SHOWN_CHARACTERS]
         )
-        task.warn(text)
+        for row in rows
+    ]
+    write_ngram_index(sink, ngrams, owners, items, ngram_words=config.ngram_words)
+    return [
+        number
+        for number, own in enumerate(item_ngrams)
+        if np.array_equal(ngrams.searchsorted(own), ngrams.searchsorted(own, "right"))
+    ]
 
 
-def _warn_of_unindexed_items(
-    items: list[IndexedItem],
-    item_hashes: list[Hashes],
-    kept_ngrams: Hashes,
-    config: NgramIndexConfig,
-    task: Task,
-) -> None:
-    """Warn of the items that ``max_items`` has left without any n-gram, as in a templated benchmark."""
-    lengths = np.array([len(hashes) for hashes in item_hashes], np.int64)
-    is_kept = np.isin(np.concatenate([np.empty(0, np.uint64), *item_hashes]), kept_ngrams)
-    num_kept = np.bincount(np.repeat(np.arange(len(items)), lengths)[is_kept], minlength=len(items))
-    unindexed = np.flatnonzero((lengths > 0) & (num_kept == 0))
-    if not len(unindexed):
-        return
-    first = items[int(unindexed[0])]
-    text = (
-        f"Decontamination cannot find {len(unindexed):,} of {len(items):,} items, such as item {first.id} of "
-        f"{first.task}. Each of their n-grams occurs in more than {config.max_items} items, where all "
-        f"numbers count as equal. To find them too, add --set jobs.{task.job.name}.config.max_items=0."
-    )
-    task.warn(text)
-
-
-def _assign_owners(
-    hashes: list[Hashes], max_items: int
-) -> tuple[Hashes, "np.ndarray[Any, np.dtype[np.uint32]]", int]:
-    """Merge the items' n-grams, leaving out those that occur in more than ``max_items`` items.
-
-    Returns the sorted n-grams, the index of the first item that contains each, and the number of n-grams that
-    were left out.
-    """
-    # Subtract 1, because hashes[0] is an empty placeholder and not an item.
-    owners = np.repeat(np.arange(len(hashes), dtype=np.int64) - 1, [len(part) for part in hashes])
-    ngrams, first_indices, counts = np.unique(np.concatenate(hashes), return_index=True, return_counts=True)
-    is_kept = counts <= max_items if max_items else np.ones(len(ngrams), bool)
-    return ngrams[is_kept], owners[first_indices[is_kept]].astype(np.uint32), int((~is_kept).sum())
-
-
-def _allowed_ngrams(config: NgramIndexConfig, task: Task) -> Hashes:
-    """Return the distinct n-gram hashes of the allowlist, for every configured language."""
-    hashes = [np.empty(0, np.uint64)]
-    if config.allowed:
-        languages = {eval_set.language for eval_set in config.tasks}
-        for piece in pieces_of(task, config.allowed):
-            for text in text_lines(piece.url):
-                hashes += _hash_in_languages(text, languages, config)
-    return np.unique(np.concatenate(hashes))
-
-
-def _hash_in_languages(text: str, own_languages: set[str], config: NgramIndexConfig) -> list[Hashes]:
-    """Return a text's n-grams for each of its own languages, and for each language of the documents."""
-    languages = own_languages | set(config.document_languages)
-    if config.split_by_script:
-        languages.update(filter(_has_splitter, list_unspaced_languages(text)))
-    return [_ngrams(text, config.ngram_words, language) for language in sorted(languages)]
-
-
-@functools.cache
-def _has_splitter(language: str) -> bool:
-    """Return whether a language's word splitter is installed.
-
-    A missing splitter hides no match, since the filter job stops at a document that needs it.
-    """
-    try:
-        segmenter(segmentation_of(language))
-    except MissingExtraError:
-        return False
-    return True
-
-
-def _ngrams(text: str, ngram_words: int, language: str) -> Hashes:
-    words = words_of(Document(id="", text=text), language)
-    return ngram_hashes(words.normal_hashes, ngram_words)
-
-
-def _items(config: NgramIndexConfig, task: Task) -> Iterator[tuple[IndexedItem, list[str], str]]:
-    """Yield each evaluation item with its texts and its language."""
+def _read_rows(config: NgramIndexConfig, task: Task) -> Iterator[_Row]:
+    """Yield the rows of all evaluation sets."""
     is_input_empty = config.items in task.job.inputs and not task.inputs(config.items)
     if is_input_empty:
         task.log.warning("no evaluation sets are given: no contamination will be found")
@@ -283,14 +233,11 @@ def _items(config: NgramIndexConfig, task: Task) -> Iterator[tuple[IndexedItem, 
         first_set = matching_sets[0]
         named_set = replace(first_set, name=first_set.name or file_name.split(".", 1)[0])
         reader = ReaderConfig(encoding=config.encoding, sheet=config.sheet)
-        for item, texts in _items_of(piece, named_set, reader):
-            yield item, texts, named_set.language
+        yield from _read_file(piece, named_set, reader)
 
 
-def _items_of(
-    piece: Piece, task: TaskConfig, reader: ReaderConfig
-) -> Iterator[tuple[IndexedItem, list[str]]]:
-    """Yield each item of one file with the texts to index."""
+def _read_file(piece: Piece, task: TaskConfig, reader: ReaderConfig) -> Iterator[_Row]:
+    """Yield the rows of one file."""
     has_row_numbers = is_table(piece.name)
     text_columns = load_columns(piece.columns).text
     piece = replace(piece, columns=without_text(piece.columns))
@@ -299,14 +246,20 @@ def _items_of(
         number = 1 + (position if has_row_numbers else count)
         where = f"{piece.url}, item {number}"
         if text_columns:
-            texts = [text for column in text_columns for text in _field(value, column, where)]
+            fields = {column: _field(value, column, where) for column in text_columns}
+            texts = list(itertools.chain.from_iterable(fields.values()))
+            item = item_of(fields, task=task.name, number=number)
         elif task.texts:
+            fields = {name: _field(value, name, where) for name in _FIELD.findall(" ".join(task.texts))}
             texts = [text for template in task.texts for text in _expand_template(template, value, where)]
+            item = item_of(fields, task=task.name, number=number)
+            item = replace(item, others=(*item.others, *texts))
         else:
             texts = list(_strings(value))
-        name = value.get(task.id, number) if isinstance(value, dict) else number
-        excerpt = max(texts, key=len, default="")[:_SHOWN_CHARACTERS]
-        yield IndexedItem(task=task.name, id=str(name), text=excerpt), texts
+            item = item_of(value, task=task.name, number=number)
+        yield _Row(
+            item=replace(item, id=name_row(value, number, task.id)), texts=texts, language=task.language
+        )
 
 
 def _strings(value: Any) -> Iterator[str]:
@@ -345,10 +298,72 @@ def _field(item: Mapping[str, Any], name: str, where: str) -> list[str]:
     return [str(part) for part in value] if isinstance(value, list) else [str(value)]
 
 
+@role("tables")
+@ports(lambda config: Ports(needs=(config.reader.input, config.index), gives=("counts",)))
+@workload(
+    lambda config: Workload(
+        over=config.reader.input, seconds_per_gb=100, max_shards=_MAX_COUNTING_SHARDS, outputs={"counts": 0}
+    )
+)
+def run_counts(config: CountsConfig, task: Task) -> None:
+    """Count the documents that cover each word of an item, so that the filter can discount boilerplate.
+
+    Every document is counted, so the sums do not depend on the shards.
+
+    Raises:
+        InputError: there is no index.
+        FormatError: the index is damaged.
+    """
+    index = read_index(_find_index(task, config.index))
+    counts: Counter[int] = Counter()
+    # Read the rows as the filter does, which also reports any that are broken.
+    account = account_of(task)
+    account.is_removed = None
+    for batch in read_batches(pieces_of(task, config.reader.input), config.reader, account):
+        for document in batch:
+            row = read_cells(document) if has_joined_text(document) else None
+            count_covered_words(index, document.text if row is None else row.full_text, counts)
+    with task.output(f"counts/{task.shard_name}.json") as output:
+        output.write(orjson.dumps({"version": _COUNTS_VERSION, "counts": sorted(counts.items())}))
+
+
+@functools.lru_cache(maxsize=1)
+def _sum_counts(pieces: Sequence[Piece]) -> Counter[int]:
+    """Return the sum of the files of ``run_counts``. A task reads them once for all its shards."""
+    counts: Counter[int] = Counter()
+    for piece in pieces:
+        stored = orjson.loads(storage.read_bytes(piece.url))
+        if stored["version"] != _COUNTS_VERSION:
+            raise VersionError(
+                "the counts of shared text have another version of the format than this release reads",
+                where=piece.url,
+                expected=str(_COUNTS_VERSION),
+                got=str(stored["version"]),
+            )
+        counts.update(dict(stored["counts"]))
+    return counts
+
+
+def _find_index(task: Task, name: str) -> str:
+    """Return the URL of the index in the input ``name``."""
+    pieces = [piece for piece in task.inputs(name) if piece.name.endswith(EXTENSION)]
+    if len(pieces) != 1:
+        raise InputError(
+            "a decontamination job needs exactly one n-gram index",
+            where=f"{task.job.name}, input {name}",
+            expected=f"one file *{EXTENSION}",
+            got=f"{len(pieces)} files",
+        )
+    return pieces[0].url
+
+
 @role("decontamination")
 @ports(
     lambda config: Ports(
-        needs=(config.reader.input, *([] if config.block.index_path else [config.index])),
+        needs=(
+            config.reader.input,
+            *filter(None, ["" if config.block.index_path else config.index, config.counts]),
+        ),
         gives=(config.writer.port, config.writer.rejected_port),
     )
 )
@@ -361,18 +376,9 @@ def run_filter(config: DecontaminateJobConfig, task: Task) -> None:
         FormatError: the index is damaged.
         VersionError: the index is of another version.
     """
-    block_config = config.block
-    if not block_config.index_path:
-        pieces = [piece for piece in task.inputs(config.index) if piece.name.endswith(EXTENSION)]
-        if len(pieces) != 1:
-            raise InputError(
-                "a decontamination job needs exactly one n-gram index",
-                where=f"{task.job.name}, input {config.index}",
-                expected=f"one file *{EXTENSION}",
-                got=f"{len(pieces)} files",
-            )
-        block_config = replace(block_config, index_path=pieces[0].url)
-    block = Decontaminate(block_config)
+    index_path = config.block.index_path or _find_index(task, config.index)
+    word_counts = _sum_counts(tuple(task.inputs(config.counts))) if config.counts else None
+    block = Decontaminate(replace(config.block, index_path=index_path), word_counts)
     run_blocks(task, [block], reader=config.reader, writer=config.writer)
     prefix = "documents_with/"
     rows = [

@@ -15,7 +15,8 @@ from tokenmill.data.row_layout import RowLayout, find_owners
 # Metadata keys that are taken to be tokenmill's annotations by their name alone.
 _ANNOTATION_NAME = lazy_pattern(
     r"(identified_languages|perplexity_bucket|quality_bucket|content_kinds|converted_from|upsampled"
-    r"|robots_(directives|txt_disallows)|contaminated_(by|ngrams)|pdf_(pages|scanned_pages|running_lines)"
+    r"|robots_(directives|txt_disallows)|contaminated_(by|ngrams|score)"
+    r"|pdf_(pages|scanned_pages|running_lines)"
     r"|wiki_(namespace|lost_\w+|shortened|sentences_left_out)|.+_(finish_reason|num_tokens))"
 )
 _ANNOTATION_PAIRS = {

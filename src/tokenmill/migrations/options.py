@@ -18,6 +18,8 @@ _NEWEST_VERSIONS = {
     "secrets": ("min_entropy", 3),
 }
 """For each kind of block, an option that it always stores, and the version that replaces deleted ones."""
+ITEM_SPLITTING_OPTIONS = ("document_languages", "split_by_script")
+"""Deleted options of the index of evaluation items, which now always splits an item by its scripts."""
 _ROBOTS_ENTRIES = "tokenmill.data.consent.robots_jobs."
 
 
@@ -46,6 +48,8 @@ def upgrade_options(value: Any) -> Any:
         section["isolation"] = "confined"
     if "digests" in section:  # a reader, which now has only one version of the licence rules
         section.pop("licence_version", None)
+    if {"ngram_words", "max_items"} <= section.keys():  # an index of evaluation items
+        section = {key: inner for key, inner in section.items() if key not in ITEM_SPLITTING_OPTIONS}
     return _upgrade_block(section)
 
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tokenmill.config.yaml_values import Override, parse_overrides, parse_yaml
-from tokenmill.migrations.options import upgrade_block_version
+from tokenmill.migrations.options import ITEM_SPLITTING_OPTIONS, upgrade_block_version
 
 _REPLACEMENTS: dict[tuple[str, str, object], dict[str, Any]] = {
     ("parallel", "shard_optimizer", True): {},
@@ -65,6 +65,6 @@ def _upgrade(value: Any, section: str) -> Any:
                 options[key] = inner
         elif isinstance(inner, str | int) and (section, key, inner) in _REPLACEMENTS:
             options |= _REPLACEMENTS[section, key, inner]
-        else:
+        elif section != "config" or key not in ITEM_SPLITTING_OPTIONS:
             options[key] = _upgrade(inner, key)
     return options

@@ -19,7 +19,8 @@ from tiny_encoder import tiny_encoder
 
 from tokenmill.data.builtin_blocks import BLOCKS, BlockConfig
 from tokenmill.data.classifiers.fasttext_training import FastTextWeights, ModelShape
-from tokenmill.data.decontaminate import IndexedItem, write_index
+from tokenmill.data.contamination.index import IndexedItem
+from tokenmill.data.contamination.ngrams import write_ngram_index
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.c4_quality import C4QualityConfig
@@ -115,7 +116,7 @@ def _index(folder: Path) -> str:
     ngrams = np.sort(ngram_hashes(words, 4))
     with path.open("wb") as file:
         items = [IndexedItem(task="rivers", id="1", text="in spring")]
-        write_index(file, ngrams, np.zeros(len(ngrams), np.uint32), items, ngram_words=4)
+        write_ngram_index(file, ngrams, np.zeros(len(ngrams), np.uint32), items, ngram_words=4)
     return str(path)
 
 

@@ -4,8 +4,8 @@
     document   ann   has   30   red   ripe  apples         covered: has, red, apples; inserted: ripe
 
 A changed or missing word loses its weight, and an inserted word costs a fraction of a weight. The best such
-alignment is found as by Smith and Waterman 1981, within a band of diagonals. A word's *diagonal* is its position
-in the document minus its position in the part, so an unedited copy lies on one diagonal.
+alignment is found as by Smith and Waterman 1981, within a band of diagonals. A word's *diagonal* is its
+position in the document minus its position in the part, so an unedited copy lies on one diagonal.
 """
 
 import numpy as np
@@ -28,7 +28,7 @@ _SKIP, _PAIR, _INSERT = range(3)
 
 @compiled
 def list_hits(starts: Offsets, rows: Offsets, seed_starts: Offsets, places: Offsets) -> Offsets:
-    """Return part · 2³² + biased diagonal for each place of the seeds ``rows``, found at the words ``starts``."""
+    """Return part · 2³² + biased diagonal for each place of the seeds ``rows``, found at ``starts``."""
     count = 0
     for row in rows:
         count += seed_starts[row + 1] - seed_starts[row]

@@ -10,7 +10,7 @@ An index file, version 1, little endian:
     16   lengths     8 · uint64: the bytes of each section
     80   checksum    32 bytes  SHA-256 of all that follows the header
     112  zeros       16 bytes
-    128  sections    the arrays of ``ItemIndex`` in the order of ``_ARRAY_TYPES``, each a multiple of 8 bytes long;
+    128  sections    the arrays of ``ItemIndex`` in the order of ``_ARRAY_TYPES``;
                      then JSON: [[task, id, start of the text], ...]
 """
 
@@ -60,7 +60,7 @@ _ARRAY_TYPES: dict[str, Any] = {
 }
 _MAX_PARTS_PER_SEED = 16
 _MIN_SEEDS_PER_PART = 4
-"""An n-gram of many parts would slow the search down. It is a seed only of parts that have too few rarer ones."""
+"""An n-gram of many parts slows the search down. It is a seed only of parts with too few rarer ones."""
 _MIN_SEED_SHARE = 0.08
 """A copy with edits still has this share of a part's seeds."""
 

@@ -5,9 +5,10 @@
 Item(task='exam', id='Sums/3', question='What is 2 + 2?', answers=('4',), passage='', others=())
 """
 
+import functools
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 # Column names are compared in lower case, with underscores between their words. Earlier names are preferred.
@@ -28,9 +29,13 @@ _LABEL_COLUMN = re.compile(
 )
 """Columns and nested fields that describe an item, and are not part of its text."""
 _PROMPT_LABELS = re.compile(r"\A\s*(?:Question|Q|Problem):|\b(?:Answer|A|Solution):\s*\Z")
-_LISTED_CHOICE = re.compile(r"\n[ \t]*\(?[A-Z][.)] ")
+_LISTED_CHOICE = re.compile(r"\n[ \t]*\(?[A-Z][.)]+ ")
 _CHOICES_HEADING = re.compile(r"\n(?:Choices|Options):\s*\Z")
-_MAX_PASSAGE_WORDS_IN_QUESTION = 40
+_PASSAGE_HEADING = re.compile(r"Passage:|This question refers to")
+_MIN_QUOTED_WORDS = 60
+_MIN_ASKED_WORDS = 6
+_CALCULATOR_MARK = re.compile(r"<<[^<>=]+=[^<>=]+>>")  # as in GSM8K
+_MAX_OWN_PASSAGE_CHARACTERS = 250
 """A passage up to this length was written for its question. A longer one is often quoted from elsewhere."""
 
 
@@ -107,30 +112,43 @@ def name_row(row: Any, number: int, id_column: str = "id") -> str:
     return f"row {number}"
 
 
-def list_questions(item: Item) -> tuple[list[str], list[str]]:
-    r"""Return the forms in which a document may quote an item's question, and the choices listed in it.
+def undo_prompt(item: Item) -> Item:
+    r"""Return an item whose question has no labels, no list of choices and no long passage before it.
 
-    >>> list_questions(Item(task="", id="", question="Question: Why?\nA. Rain\nB. Snow\nAnswer:"))
-    (['Why?'], ['Rain', 'Snow'])
+    A document may quote the question without the first two, and other questions may share the passage.
+
+    >>> undo_prompt(Item(task="t", id="1", question="Question: Why?\nA. Rain\nB. Snow\nAnswer:"))
+    Item(task='t', id='1', question='Why?', answers=('Rain', 'Snow'), passage='', others=())
     """
     question = _PROMPT_LABELS.sub("", item.question).strip()
     stem, *choices = _LISTED_CHOICE.split(question)
-    forms = [question]
     if len(choices) > 1:
-        forms = [_CHOICES_HEADING.sub("", stem)]
-    else:
-        choices = []
-    if 0 < len(item.passage.split()) <= _MAX_PASSAGE_WORDS_IN_QUESTION and item.passage.isascii():
-        forms.append(f"{item.passage}\n{forms[0]}")
-    return forms, choices
+        question = _CHOICES_HEADING.sub("", stem).strip()
+        item = replace(item, answers=(*item.answers, *choices))
+    passage, _, last_line = question.rpartition("\n")
+    is_question = last_line.endswith("?") and len(last_line.split()) >= _MIN_ASKED_WORDS
+    is_reading_test = is_question or _PASSAGE_HEADING.match(passage)
+    if is_reading_test and len(passage.split()) >= _MIN_QUOTED_WORDS and not item.passage:
+        return replace(item, question=_PROMPT_LABELS.sub("", last_line), passage=passage)
+    return replace(item, question=question)
+
+
+def list_forms(item: Item) -> tuple[list[str], list[str]]:
+    """Return the forms in which a document may quote an item's question, and those of its answers."""
+    questions = [item.question]
+    if 0 < len(item.passage) <= _MAX_OWN_PASSAGE_CHARACTERS:
+        questions.append(f"{item.passage}\n{item.question}")
+    return questions, [*item.answers, *(_CALCULATOR_MARK.sub("", answer) for answer in item.answers)]
 
 
 def _normalise_names(row: Mapping[Any, Any]) -> dict[str, Any]:
-    """Return a row with column names such as ``best_answer`` for "Best Answer" and ``bestAnswer``."""
-    return {
-        re.sub(r"[\s-]+|(?<=[a-z])(?=[A-Z])", "_", str(name).strip()).lower(): value
-        for name, value in row.items()
-    }
+    return {_normalise_name(str(name)): value for name, value in row.items()}
+
+
+@functools.lru_cache(maxsize=1024)
+def _normalise_name(name: str) -> str:
+    """Return a column name such as ``best_answer`` for "Best Answer" and ``bestAnswer``."""
+    return re.sub(r"[\s-]+|(?<=[a-z])(?=[A-Z])", "_", name.strip()).lower()
 
 
 def _choose_question(texts: Mapping[str, list[str]], columns: Mapping[str, Any]) -> str:

@@ -1,7 +1,8 @@
 """The rule of published recipes: a document is contaminated if it shares any one n-gram with an item.
 
 Both are normalised (lower case, no diacritics, no punctuation, numbers as 0). Brown et al. 2020, "Language
-Models are Few-Shot Learners", arXiv 2005.14165, appendix C. A document is split into the words of its language.
+Models are Few-Shot Learners", arXiv 2005.14165, appendix C. A document is split into the words of its
+language.
 
 The *owner* of an n-gram is the first item that contains it.
 

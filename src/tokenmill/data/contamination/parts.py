@@ -1,7 +1,8 @@
 """Divide items into parts, weigh their words, and decide what a document must hold of each part.
 
-A *part* is one text of an item, such as its question or an answer. Its *score* in a document is the share of its
-words' weight that the document covers, in the same order. A part's *size* is its length in ordinary words.
+A *part* is one text of an item, such as its question or an answer. Its *score* in a document is the share of
+its words' weight that the document covers, in the same order. A part's *size* is its length in ordinary
+words.
 
     part              is a match
     long question     alone
@@ -15,6 +16,7 @@ and the numbers that fill a template count for much. The thresholds are measured
 ``tools/compare/contamination.py``.
 """
 
+import itertools
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -23,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.contamination import words as word_kinds
-from tokenmill.data.contamination.items import Item, list_questions
+from tokenmill.data.contamination.items import Item, list_forms, undo_prompt
 from tokenmill.data.contamination.words import Kinds, split_words
 from tokenmill.data.words.chunks import Offsets, ngram_hashes
 from tokenmill.data.words.hashes import Hashes
@@ -36,6 +38,8 @@ SEED_WORDS = 4
 """A part is compared with a document only where they have this many words in a row in common."""
 MIN_PAIR_SIZE = 5
 """A question and an answer that are shorter than this together also meet by chance."""
+MIN_WHOLE_SCORE = 0.96
+"""A part that needs this score must be whole: a copy may only lack a shared instruction, or insert words."""
 PART = np.dtype(
     [
         ("item", "<i8"),
@@ -53,9 +57,12 @@ PART = np.dtype(
 
 _MIN_LONG_QUESTION_SIZE = 12
 _MIN_LONG_ANSWER_SIZE = 16
-_MIN_SCORE_BY_SIZE = ((14, 23), (0.95, 0.7))
-"""The score that a long part needs falls between these sizes, since a longer text is recognised despite edits."""
-_MIN_SIZE_FOR_OTHER_NUMBERS = 18
+_MIN_SCORE_BY_SIZE = ((18, 24), (MIN_WHOLE_SCORE, 0.77))
+"""The required score falls between these sizes, since a longer text is recognised despite edits."""
+_MIN_ANSWER_SCORE = 0.88
+"""The worked solutions of different problems are more alike than the problems."""
+_MIN_SIZE_FOR_OTHER_NUMBERS = 22
+"""A part with less text of its own is another problem if it has other names or numbers."""
 _SHARED_WORDS = 5
 """Items share a word if they share an n-gram of this length around it."""
 _MAX_ITEMS_OF_OWN_TEXT = 6
@@ -92,18 +99,19 @@ def build_parts(items: Sequence[Item], *, max_items: int, allowed: Sequence[str]
         max_items: a question or answer that more items have is not searched for; 0: no limit.
         allowed: texts that documents may hold.
     """
+    items = [undo_prompt(item) for item in items]
     table, words, kinds, texts = _split_items(items)
     part_of_word = np.repeat(np.arange(len(table)), table["end"] - table["start"])
 
     def sum_by_part(values: Floats) -> Floats:
         return np.bincount(part_of_word, values, len(table)).astype(np.float64)
 
-    # Count the items that share each word, with their numbers and without. Copies of a text count once.
+    # Count the items that share each word, with names and numbers and without. Copies of a text count once.
     first_items: dict[str, int] = {}
     owners = np.array(list(map(first_items.setdefault, texts, table["item"].tolist())), np.int64)
-    is_number = kinds == word_kinds.NUMBER
+    is_slot = (kinds == word_kinds.NUMBER) | (kinds == word_kinds.CAPITAL)
     exact_counts = _count_sharing_items(words, part_of_word, owners)
-    counts = _count_sharing_items(np.where(is_number, np.uint64(1), words), part_of_word, owners)
+    counts = _count_sharing_items(np.where(is_slot, np.uint64(1), words), part_of_word, owners)
     is_allowed = _find_allowed_words(words, allowed)
     counts[is_allowed] = exact_counts[is_allowed] = _ALLOWED_COUNT
 
@@ -117,9 +125,12 @@ def build_parts(items: Sequence[Item], *, max_items: int, allowed: Sequence[str]
     own_sizes = np.minimum(table["size"], 2 * sum_by_part(sizes * (counts <= _MAX_ITEMS_OF_OWN_TEXT)))
     is_short = table["size"] < _MIN_LONG_QUESTION_SIZE
     table["min_score"] = np.where(is_short, 1, np.interp(own_sizes, *_MIN_SCORE_BY_SIZE))
-    weights = _look_up_kinds(_WEIGHT_BY_KIND, kinds) / counts
-    is_slot = is_number & (own_sizes < _MIN_SIZE_FOR_OTHER_NUMBERS)[part_of_word]
-    weights[is_slot] = 1 / exact_counts[is_slot]
+    table["min_score"] = np.maximum(table["min_score"], _MIN_ANSWER_SCORE * (table["role"] == ANSWER))
+    weights = np.where(
+        (own_sizes >= _MIN_SIZE_FOR_OTHER_NUMBERS)[part_of_word],
+        _look_up_kinds(_WEIGHT_BY_KIND, kinds) / counts,
+        1 / np.where(is_slot, exact_counts, counts),
+    )
 
     _choose_searched_parts(table, _find_common_parts(items, table, texts, max_items))
     return Parts(table=table, words=words, weights=weights)
@@ -127,31 +138,30 @@ def build_parts(items: Sequence[Item], *, max_items: int, allowed: Sequence[str]
 
 def list_unfindable(table: npt.NDArray[np.void], num_items: int) -> list[int]:
     """Return the positions of the items of which no part is searched for."""
-    return np.setdiff1d(np.arange(num_items), table["item"][table["is_searched"]]).tolist()  # type: ignore[no-any-return] # a list
+    return sorted(set(range(num_items)).difference(table["item"][table["is_searched"]].tolist()))
 
 
 def _split_items(items: Sequence[Item]) -> tuple[npt.NDArray[np.void], Hashes, Kinds, list[str]]:
     """Return the table of parts with their places, all their words and kinds of words, and their texts."""
     rows = []
     texts = []
-    hashes = [np.empty(0, np.uint64)]
-    kinds = [np.empty(0, np.uint8)]
-    end = 0
     for number, item in enumerate(items):
-        questions, choices = list_questions(item)
-        roles = {QUESTION: questions, ANSWER: [*item.answers, *choices], PASSAGE: [item.passage]}
-        for role, role_texts in (roles | {OTHER: list(item.others)}).items():
+        questions, answers = list_forms(item)
+        roles = {QUESTION: questions, ANSWER: answers, PASSAGE: [item.passage], OTHER: list(item.others)}
+        for role, role_texts in roles.items():
             for text in filter(None, dict.fromkeys(role_texts)):
-                words = split_words(text)
-                if len(words.hashes):
-                    rows.append((number, role, end, end + len(words.hashes)))
-                    end += len(words.hashes)
-                    texts.append(text)
-                    hashes.append(words.hashes.copy())  # a copy frees the splitter's larger buffer
-                    kinds.append(words.kinds.copy())
-    table = np.zeros(len(rows), PART)
-    table["item"], table["role"], table["start"], table["end"] = np.array(rows, np.int64).reshape(-1, 4).T
-    return table, np.concatenate(hashes), np.concatenate(kinds), texts
+                rows.append((number, role))
+                texts.append(text)
+
+    # One call for all texts is several times faster than one for each.
+    words = split_words("\n".join(texts))
+    bounds = np.searchsorted(words.spans[:, 0], np.cumsum([0, *(len(text) + 1 for text in texts)]))
+    has_words = np.diff(bounds) > 0
+    table = np.zeros(np.count_nonzero(has_words), PART)
+    table["item"], table["role"] = np.array(rows, np.int64).reshape(-1, 2)[has_words].T
+    table["start"] = bounds[:-1][has_words]
+    table["end"] = bounds[1:][has_words]
+    return table, words.hashes, words.kinds, list(itertools.compress(texts, has_words))
 
 
 def list_ngrams(words: Hashes, part_of_word: Offsets, ngram_words: int) -> tuple[Offsets, Hashes]:
@@ -193,11 +203,17 @@ def _look_up_kinds(values: dict[int, float], kinds: Kinds) -> Floats:
 def _find_common_parts(
     items: Sequence[Item], table: npt.NDArray[np.void], texts: list[str], max_items: int
 ) -> Flags:
-    """Return for each part whether more than ``max_items`` different items have its text."""
+    """Return for each part whether its text is too common to identify an item.
+
+    It is if more than ``max_items`` different items have it, or if it is a question about several passages.
+    """
     contents = [(item.question, item.answers, item.passage) for item in items]
     distinct = {(text, contents[item]) for text, item in zip(texts, table["item"].tolist(), strict=True)}
     counts = Counter(text for text, _ in distinct)
-    return np.array([0 < max_items < counts[text] for text in texts], np.bool_)
+    num_passages = Counter(
+        question for question, _ in {(item.question, item.passage) for item in items if item.passage}
+    )
+    return np.array([0 < max_items < counts[text] or num_passages[text] > 1 for text in texts], np.bool_)
 
 
 def _choose_searched_parts(table: npt.NDArray[np.void], is_common: Flags) -> None:

@@ -1,9 +1,9 @@
 """Find the items that a text holds, by the rules that ``parts`` describes.
 
 The result depends only on the index and the text. A part that is mostly boilerplate, such as a licence above
-a task, would match every document with that boilerplate. So a first pass may count how many documents cover each
-word, and ``discount_shared_words`` then lowers the weight of the words that many of them share. A whole copy of
-a part scores 1 under any weights, however often it occurs.
+a task, would match every document with that boilerplate. So a first pass may count how many documents cover
+each word, and ``discount_shared_words`` then lowers the weight of the words that many of them share. A whole
+copy of a part scores 1 under any weights, however often it occurs.
 """
 
 import bisect
@@ -16,17 +16,25 @@ import numpy as np
 from tokenmill.data.contamination.alignment import align, find_bands, list_hits
 from tokenmill.data.contamination.index import ItemIndex
 from tokenmill.data.contamination.lookup import look_up
-from tokenmill.data.contamination.parts import ANSWER, MIN_PAIR_SIZE, PASSAGE, QUESTION, SEED_WORDS
-from tokenmill.data.contamination.words import Words, split_words
+from tokenmill.data.contamination.parts import (
+    ANSWER,
+    MIN_PAIR_SIZE,
+    MIN_WHOLE_SCORE,
+    PASSAGE,
+    QUESTION,
+    SEED_WORDS,
+)
+from tokenmill.data.contamination.words import NUMBER, OPERATOR, Words, split_words
 from tokenmill.data.words.chunks import Offsets, ngram_hashes
 
 _MIN_COVERED_SIZE = 10
 """A long part of which less is covered, because the rest is a template, counts as a short one."""
+_MIN_INSTRUCTION_WORDS = 5
 _MAX_GAP_WORDS = 50
 """How far from a question its answer or passage may be."""
 _MIN_SIZE_FOR_GAP = 6
 _MAX_LABEL_WORDS = 3
-"""After a question that is shorter than ``_MIN_SIZE_FOR_GAP``, only a label such as "Answer:" may come first."""
+"""A question below ``_MIN_SIZE_FOR_GAP`` may be only a label such as "Answer:" away from its answer."""
 _MIN_SCORE_BESIDE_PASSAGE = 0.8
 _MAX_DOCUMENTS_OF_OWN_TEXT = 8
 """A word loses weight if more documents than this cover it."""
@@ -119,11 +127,29 @@ def _find_copies(index: ItemIndex, words: Words) -> Iterator[list[_Copy]]:
     for number, low, high in bands.tolist():
         copy = _align_part(index, number, words, range(len(words.hashes)), (low, high))
         part = index.parts[number]
+        if part["min_score"] >= MIN_WHOLE_SCORE and not _is_whole(copy, words):
+            continue
         covered_size = part["size"] * np.count_nonzero(copy.positions >= 0) / len(copy.positions)
         if part["suffices"] and covered_size >= _MIN_COVERED_SIZE:
             yield [copy]
-        elif neighbours := list(_find_neighbours(index, words, copy, covered_size)):
-            yield [copy, *neighbours]
+        elif covered_size >= _MIN_COVERED_SIZE or copy.score >= MIN_WHOLE_SCORE:
+            neighbours = list(_find_neighbours(index, words, copy, covered_size))
+            if neighbours:
+                yield [copy, *neighbours]
+
+
+def _is_whole(copy: _Copy, words: Words) -> bool:
+    """Return whether a copy changes no word and inserts no number, as other items of a template do."""
+    if copy.score == 1:
+        return True
+    covered = np.flatnonzero(copy.positions >= 0)
+    missing_at_ends = (covered[0], len(copy.positions) - 1 - covered[-1])
+    if len(covered) + sum(missing_at_ends) < len(copy.positions):
+        return False
+    if any(0 < missing < _MIN_INSTRUCTION_WORDS for missing in missing_at_ends):
+        return False
+    inserted = set(range(copy.start, copy.end)).difference(copy.positions.tolist())
+    return not any(words.kinds[position] in (NUMBER, OPERATOR) for position in inserted)
 
 
 def _find_neighbours(index: ItemIndex, words: Words, copy: _Copy, covered_size: float) -> Iterator[_Copy]:
@@ -155,7 +181,7 @@ def _list_parts(index: ItemIndex, item: int) -> range:
 
 
 def _align_part(index: ItemIndex, number: int, words: Words, window: range, band: tuple[int, int]) -> _Copy:
-    """Return the best copy of a part in a window of the text's words, between two diagonals of that window."""
+    """Return the best copy of a part in a window of the text's words, between two of its diagonals."""
     part = index.parts[number]
     own = slice(part["start"], part["end"])
     text = slice(window.start, window.stop)
@@ -184,6 +210,9 @@ def _drop_lookalikes(index: ItemIndex, found: list[list[_Copy]]) -> list[list[_C
     ends = np.array([copy.end for copy in firsts])
     kept = []
     for copy, copies in zip(firsts, found, strict=True):
+        if copy.score == 1 and copy.item in asked:
+            kept.append(copies)
+            continue
         overlaps = np.minimum(ends, copy.end) - np.maximum(starts, copy.start)
         rivals = (firsts[other] for other in np.flatnonzero(2 * overlaps > copy.end - copy.start))
         is_beaten = any(

@@ -2,8 +2,9 @@
 
     "Zoë's 3 well-fed cats: 2×x+1 小猫"   ──>   zoes 3 well fed cats 2 * x + 1 小 猫
 
-Case, accents and punctuation are ignored. Numbers and operators are words, since they distinguish one sum from
-another. In scripts without spaces each character is a word, so a Chinese item is also found in an English page.
+Case, accents and punctuation are ignored. Numbers and operators are words, since they distinguish one sum
+from another. In scripts without spaces each character is a word, so a Chinese item is also found in an
+English page.
 """
 
 import re
@@ -26,7 +27,7 @@ LETTER, CAPITAL, NUMBER, OPERATOR, IDEOGRAPH, SYLLABLE = range(6, 12)
 _HASH_BASE = 0x100000001B3
 _SPELLINGS = {"×": "*", "÷": "/", "−": "-", "ı": "i", "'": "", "’": "", "ʼ": ""}
 _ACCENTS = re.compile("[\u0300-\u036f]")
-_UNSPACED_SCRIPTS = re.compile("(HALFWIDTH )?(HIRAGANA|KATAKANA|THAI|LAO|KHMER|MYANMAR|TIBETAN)")
+_UNSPACED_SCRIPTS = ("HIRAGANA", "KATAKANA", "HALFWIDTH KATAKANA", "THAI", "LAO", "KHMER", "MYANMAR")
 
 # Both tables are indexed by code point, and get a character's entry when it is first seen. A character may
 # stand for several, as ß does for ss. So it changes a word's hash to hash · step[0] + step[1].
@@ -74,26 +75,21 @@ def _add_character(character: str) -> None:
 
 def _classify(character: str, category: str, spelling: str) -> int:
     """Return the kind of a character, given its Unicode category and its normalised spelling."""
-    if character.isspace():
-        return _SPACE
-    if not spelling or category.startswith("M"):
-        return _MARK
-    if spelling == "-":
-        return _HYPHEN
-    if spelling in tuple("()[]{}"):
-        return _BRACKET
-    if spelling in tuple("*/%^") or (category == "Sm" and spelling not in tuple("|~")):
-        return OPERATOR
-    if category.startswith("N"):
-        return NUMBER
-    if not category.startswith("L"):
-        return _PUNCTUATION
     name = unicodedata.name(character, "")
-    if "IDEOGRAPH" in name:
-        return IDEOGRAPH
-    if _UNSPACED_SCRIPTS.match(name):
-        return SYLLABLE
-    return CAPITAL if category == "Lu" else LETTER
+    is_letter = category.startswith("L")
+    is_of_kind = {
+        _SPACE: character.isspace(),
+        _MARK: not spelling or category.startswith("M"),
+        _HYPHEN: spelling == "-",
+        _BRACKET: spelling in tuple("()[]{}"),
+        OPERATOR: spelling in tuple("*/%^") or (category == "Sm" and spelling not in tuple("|~")),
+        NUMBER: category.startswith("N"),
+        IDEOGRAPH: is_letter and "IDEOGRAPH" in name,
+        SYLLABLE: is_letter and name.startswith(_UNSPACED_SCRIPTS),
+        CAPITAL: category == "Lu",
+        LETTER: is_letter,
+    }
+    return next((kind for kind, applies in is_of_kind.items() if applies), _PUNCTUATION)
 
 
 @compiled

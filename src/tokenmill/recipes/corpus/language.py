@@ -8,8 +8,7 @@ and add others. An *identifier* is a block that identifies languages, or its fas
 - English keeps the recipe's quality filters. For another language they get FineWeb2's order, thresholds, stop
   words and word splitter, and C4's rules are left out. Languages whose filters differ share a block
   ``by_language``.
-- The decontamination index splits its items into words in the same way as the documents. MinHash, statistics
-  and ``pii`` need no change, since they read each document's language from its metadata.
+- MinHash, statistics and ``pii`` need no change, since they read each document's language from its metadata.
 """
 
 import logging
@@ -108,11 +107,9 @@ def apply_language(draft: RecipeDraft) -> RecipeDraft:
         # Go backwards, because replacing a group changes the indices of the blocks after it.
         for filters in reversed(_group_filters([block for block in blocks if block.job == job])):
             draft = _with_rules(draft, filters, labels)
-    # In scripts without spaces the words depend on the splitter, also in deduplication and decontamination.
-    unspaced = [label for label in labels if _needs_segmenter(label)]
-    for label in unspaced:
+    # In scripts without spaces the words depend on the splitter, also in deduplication.
+    for label in filter(_needs_segmenter, labels):
         _check_splitter(draft, label, labels[label])
-    draft = _with_item_languages(draft, unspaced)
     return replace(draft, crawl_yield=estimate_crawl_yield(language.labels[0] for language in languages))
 
 
@@ -422,12 +419,3 @@ def _check_splitter(draft: RecipeDraft, splitter: str, language: NamedLanguage) 
     except MissingExtraError as error:
         where = f"{draft.place.at('language')}, to split {language.name} into words"
         raise MissingExtraError(error.what, where=where, fix=error.fix) from error
-
-
-def _with_item_languages(draft: RecipeDraft, labels: Sequence[str]) -> RecipeDraft:
-    """Set ``document_languages`` on the jobs that index benchmarks, unless it is already set."""
-    for name, job in draft.jobs.items():
-        options = job.get("config") or {}
-        if labels and draft.role_of(name) == "benchmark_index" and isinstance(options, Mapping):
-            draft = draft.with_job(name, {**job, "config": {"document_languages": list(labels), **options}})
-    return draft

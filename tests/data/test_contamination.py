@@ -1,0 +1,222 @@
+"""Contamination is scored for each item: what is found, what is not, and the jobs around the matcher."""
+
+import hashlib
+import json
+import random
+from collections import Counter
+
+import numpy as np
+import pytest
+
+import tokenmill
+from tokenmill.data.contamination.alignment import align
+from tokenmill.data.contamination.index import build_index, read_index, write_index
+from tokenmill.data.contamination.items import Item, item_of
+from tokenmill.data.contamination.search import count_covered_words, discount_shared_words, find_items
+from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
+from tokenmill.data.decontaminate_jobs import NgramIndexConfig, run_index
+from tokenmill.data.document import Document
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.operations.results import results_of
+
+LONG = (
+    "Mira bakes 12 loaves of rye bread every morning and carries them across the old bridge to the market, "
+    "where Jonas buys 5 of them for his café. How many loaves does Mira have left to sell?"
+)
+SOLUTION = (
+    "She starts with a full basket, and her only customer takes some away, so we subtract: 12-5=<<12-5=7>>7 "
+    "loaves remain in the basket."
+)
+SHORT = "Which organ of a frog produces the most bile?"
+CHINESE = "小明每天早上从家里出发步行去学校，路上要经过一座古老的石桥，请问他一共经过了几个地方？"
+THAI = "แม่ค้าขายมะม่วงวันละสิบสองผลที่ตลาดริมแม่น้ำ เธอจะขายมะม่วงได้ทั้งหมดกี่ผลในหนึ่งสัปดาห์"
+PASSAGE = " ".join(f"The {name} harbour froze in {1800 + year}." for year, name in enumerate("abcdefghijklm"))
+LICENCE = (
+    "This file is given to you in the hope that it will be useful, but without any promise that it works, "
+    "and you may copy it and pass it on as long as this notice stays at its top and names all authors."
+)
+BAKER = "A baker sells {} rolls in the morning and {} rolls at noon. How many rolls does she sell?".format
+ROWS = [
+    {"id": "long", "question": LONG, "answer": SOLUTION},
+    {"id": "short", "Question": SHORT, "Best Answer": "The liver", "Category": "Frogs"},
+    {"id": "chinese", "question": CHINESE},
+    {"id": "thai", "question": THAI},
+    {"id": "plus", "question": "What is 17 + 5?", "answer": 22},
+    {
+        "id": "stem",
+        "question_stem": "Stars are",
+        "choices": {"text": ["made of hot gas", "cold"], "label": ["A", "B"]},
+    },
+    {"id": "reading", "query": f"Passage: {PASSAGE}\nQuestion: Which harbour was the first to freeze?"},
+    {"id": "tiny", "question": "Why?", "answer": "Rain"},
+    *({"id": f"baker{number}", "question": BAKER(10 + number, 40 - number)} for number in range(30)),
+]
+
+
+def index_rows(rows, **options):
+    return build_index([item_of(row, task="exam", number=1) for row in rows], **options)
+
+
+def find_ids(index, text):
+    return [index.items[match.item].id for match in find_items(index, f"Some text before. {text} And after.")]
+
+
+@pytest.fixture(scope="module")
+def index():
+    return index_rows(ROWS)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (LONG.upper().replace(" ", "\n").replace("É", "E"), ["long"]),
+        (LONG.replace("Mira", "Ann").replace("Jonas", "Li").replace("12", "30").replace("5", "9"), ["long"]),
+        (LONG.replace(" of ", " just of ").replace(" the ", " all the "), ["long"]),
+        (LONG[: len(LONG) // 2], []),
+        (SOLUTION.replace("<<12-5=7>>", ""), ["long"]),
+        (f"Q: {SHORT}\nA: the liver", ["short"]),
+        (f"{SHORT} Frogs are great.", []),
+        (f"{SHORT} {'Much later. ' * 40} The liver.", []),
+        (f"{SHORT.replace('frog', 'toad')} The liver.", []),
+        (CHINESE, ["chinese"]),
+        (THAI, ["thai"]),
+        ("What is 17+5? 22", ["plus"]),
+        ("What is 17 - 5? 22", []),
+        ("Stars are made of hot gas.", ["stem"]),
+        ("The balloon is made of hot gas.", []),
+        (f"{PASSAGE} Which harbour was the first to freeze?", ["reading"]),
+        (f"{PASSAGE} Why did the ships stay at home?", []),
+        (BAKER(12, 38), ["baker2"]),
+        (BAKER(12, 39), []),
+        (f"{BAKER(13, 37)} {LONG}", ["baker3", "long"]),
+    ],
+    ids=lambda value: "-".join(value) if isinstance(value, list) else "",
+)
+def test_text_holds_exactly_the_expected_items(index, text, expected):
+    assert find_ids(index, text) == expected
+
+
+def test_only_an_item_that_is_too_short_cannot_be_found(index):
+    assert [index.items[number].id for number in index.unfindable] == ["tiny"]
+
+
+def test_copy_counts_only_for_the_most_similar_of_two_items():
+    rows = [{"id": "twelve", "question": LONG}, {"id": "twenty", "question": LONG.replace("12", "20")}]
+    assert find_ids(index_rows(rows), LONG) == ["twelve"]
+
+
+def test_instruction_that_items_share_or_that_is_allowed_is_no_match():
+    rows = [{"id": name, "question": f"{LICENCE} Now name the {name} month."} for name in ("first", "last")]
+    assert find_ids(index_rows(rows[:1], allowed=[LICENCE]), LICENCE) == []
+    rows += [{"question": f"{LICENCE} Now count to {number}."} for number in range(8)]
+    assert find_ids(index_rows(rows), LICENCE) == []
+    assert find_ids(index_rows(rows), rows[1]["question"]) == ["last"]
+
+
+def test_item_is_still_found_if_many_documents_copy_it_with_other_numbers(index):
+    texts = [LONG.replace("12", str(number)).replace("Mira", "Ann") for number in range(100, 200)]
+    counts = Counter()
+    for text in texts:
+        count_covered_words(index, text, counts)
+    assert find_ids(discount_shared_words(index, counts), texts[0]) == ["long"]
+
+
+@pytest.mark.parametrize(
+    ("row", "expected"),
+    [
+        (
+            {"task_id": "H/0", "prompt": "q", "entry_point": "f", "canonical_solution": "a"},
+            ("H/0", "q", ("a",)),
+        ),
+        ({"question_id": 81, "category": "writing", "turns": ["q", "a"]}, ("81", "q", ("a",))),
+        ({"question": "q", "choices": ["a", "7"], "answer": 1}, ("row 3", "q", ("a", "7"))),
+        ({"instruction": "q", "input": "more", "output": "a"}, ("row 3", "q\nmore", ("a",))),
+        (
+            {"Thema": "x", "Frage": "Wer hat es gesagt?", "Antwort": "a"},
+            ("row 3", "Wer hat es gesagt?", ("x", "a")),
+        ),
+        (
+            {"messages": [{"role": role, "content": role[0]} for role in ("system", "user", "assistant")]},
+            ("row 3", "u", ("a",)),
+        ),
+    ],
+)
+def test_columns_give_the_id_the_question_and_the_answers(row, expected):
+    item = item_of(row, task="exam", number=3)
+    assert (item.id, item.question, item.answers) == expected
+
+
+def test_alignment_scores_as_a_plain_recurrence_over_all_pairs_of_words():
+    chance = random.Random(0)
+    for _ in range(50):
+        part, text = ([chance.randrange(4) for _ in range(chance.randint(1, 9))] for _ in range(2))
+        # best[i, j]: the gain of the first i words of the part, ending before the text's word j
+        best = np.zeros((len(part) + 1, len(text) + 1))
+        for i, j in np.ndindex(len(part), len(text)):
+            paired = best[i, j] + (part[i] == text[j])
+            best[i + 1, j + 1] = max(paired, best[i, j + 1], best[i + 1, j] - 0.3)
+        words = np.array(part, np.uint64)
+        weights = np.ones(len(part))
+        words.flags.writeable = weights.flags.writeable = False  # as in an index, to compile nothing new
+        score, _ = align(words, weights, np.array(text, np.uint64), np.zeros(len(text), np.uint8), -9, 9)
+        assert score == pytest.approx(best[-1].max() / len(part))
+
+
+def test_index_file_matches_golden_bytes_and_damage_is_detected(tmp_path):
+    path = tmp_path / "items.ngrams"
+    with path.open("wb") as file:
+        write_index(file, build_index([Item(task="t", id="1", question=SHORT, answers=("The liver",))]))
+    data = path.read_bytes()
+    assert hashlib.sha256(data).hexdigest()[:16] == "b8eee72de52ea4bd"
+    assert find_ids(read_index(str(path)), f"{SHORT} The liver") == ["1"]
+    path.write_bytes(data[:130] + b"x" + data[131:])
+    with pytest.raises(FormatError, match="damaged"):
+        read_index(str(path))
+
+
+def test_block_masks_a_question_and_its_answer_and_names_the_item(index, tmp_path):
+    path = tmp_path / "items.ngrams"
+    with path.open("wb") as file:
+        write_index(file, index)
+    block = Decontaminate(DecontaminateConfig(index_path=str(path), action="mask", replacement="…"))
+    document = Document(id="d", text=f"Q: {SHORT} A: The liver. Bye.")
+    assert block.judge(document) is None
+    assert document.text == "Q: …? A: …. Bye."
+    assert (document.metadata["contaminated_by"], document.metadata["contaminated_score"]) == (
+        "exam/short",
+        1,
+    )
+    with pytest.raises(ConfigError, match="min_ngrams has no effect"):
+        Decontaminate(DecontaminateConfig(index_path=str(path), min_ngrams=2))
+
+
+def write_rows(path, rows):
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path
+
+
+def test_index_of_only_unfindable_items_is_refused(make_task, whole, tmp_path):
+    task = make_task("items", items=whole(write_rows(tmp_path / "exam.jsonl", [{"question": SHORT}])))
+    with pytest.raises(InputError, match="long and distinct enough"):
+        run_index(NgramIndexConfig(), task)
+
+
+@pytest.mark.not_quick
+def test_run_keeps_boilerplate_whose_documents_are_spread_over_shards(tmp_path):
+    question = f"{LICENCE} Write a function that sorts the tides."
+    texts = [f"{LICENCE} Part {number}." for number in range(30)]
+    write_rows(tmp_path / "texts.jsonl", [{"text": text} for text in (*texts, question)])
+    write_rows(tmp_path / "exam.jsonl", [{"prompt": question}, {"prompt": "Why?"}])
+    (tmp_path / "recipe.yaml").write_text(f"""
+name: clean
+inputs: {{documents: {tmp_path}/texts.jsonl, evaluation_sets: {tmp_path}/exam.jsonl}}
+jobs:
+  items: {{extends: web.items}}
+  clean: {{extends: web.decontaminate, inputs: {{documents: documents}}}}
+""")
+    overrides = ["jobs.clean_counts.sharding.target_bytes=1500"]
+    tokenmill.run(tmp_path / "recipe.yaml", tmp_path / "run", overrides=overrides, executor="local")
+    assert [document.text for document in tokenmill.read_documents(tmp_path / "run")] == texts
+    report = json.loads((tmp_path / "run/report.json").read_text())
+    assert report["jobs"][1]["num_shards"] > 4
+    assert [table["rows"] for table in results_of(report) if table["job"] == "items"] == [[["exam", 2, 1]]]

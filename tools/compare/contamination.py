@@ -1,0 +1,270 @@
+"""Plant the items of public benchmarks in real text, and compare what we and datatrove find and drop.
+
+    python -m tools.compare.contamination                      # the benchmarks of the test data
+    python -m tools.compare.contamination --benchmarks FOLDER  # also those of `BENCHMARKS` in the folder
+
+Each benchmark has an index of its own, built from its file without any option. A planted item counts as found
+if its document is dropped. Where a benchmark has no training set, each second row is left out of a second
+index, and stands for one. datatrove runs with its default 12-grams, and with `find_query_ngrams`, without
+which it does not look for questions. The thresholds were chosen on GSM8K, TruthfulQA and MATH-500.
+"""
+
+import csv
+import gzip
+import itertools
+import json
+import random
+import re
+import sys
+import textwrap
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tools.lib.corpus import crawl_texts
+from tools.lib.extraction_pages import read_other_types
+from tools.lib.program import Row, new_parser, new_row, report, shared_data
+
+from tokenmill.data.contamination.index import build_index
+from tokenmill.data.contamination.items import item_of
+from tokenmill.data.contamination.search import count_covered_words, discount_shared_words, find_items
+
+Record = dict[str, Any]
+Judge = Callable[[Sequence[str]], list[bool]]
+"""A function that tells for each document of a corpus whether it is dropped."""
+
+NUM_REAL_DOCUMENTS = 20_000
+PAGE_CHARACTERS = 1_500
+MAX_PLANTED_ITEMS = 500
+LIMITS = {
+    "question of 15 words, alone": {"at_least": 97},
+    "question of 6 words, with its answer": {"at_least": 97},
+    "25 words, with a word inserted per ten": {"at_least": 90},
+    "25 words, with other numbers": {"at_least": 90},
+    "25 words, with other names and numbers": {"at_least": 90},
+    "answer of 20 words, alone": {"at_least": 90},
+    "other problems": {"at_most": 1},
+    "real documents": {"at_most": 0.1},
+}
+"""The share of each kind of document that may or must be dropped, in percent."""
+FILLERS = ("really", "also", "then", "indeed", "just", "basically", "now", "quite")
+NAMES = ("Olu", "Marek", "Priya", "Ingrid", "Tomas", "Keiko", "Farid", "Noor")
+
+
+@dataclass(frozen=True)
+class Benchmark:
+    """A benchmark's file, and how a page would quote one of its rows. The matcher sees only the rows."""
+
+    file: str
+    question: Callable[[Record], str]
+    answer: Callable[[Record], str]
+    training_file: str = ""
+    characters_per_word: float = 0
+    """For a script without spaces."""
+
+
+def fill(template: str) -> Callable[[Record], str]:
+    """Return a function that fills a template with the fields of a row."""
+    return template.format_map
+
+
+def labelled_choice(row: Record) -> str:
+    """Return the right choice of a row of ARC."""
+    return str(row["choices"]["text"][row["choices"]["label"].index(row["answerKey"])])
+
+
+BENCHMARKS = {
+    # In the folder of --benchmarks, from openai/grade-school-math, sylinrl/TruthfulQA, openai/human-eval,
+    # lm-sys/FastChat and google-research/url-nlp on GitHub.
+    "gsm8k": Benchmark("gsm8k.jsonl", fill("{question}"), fill("{answer}"), "gsm8k_train.jsonl"),
+    "truthfulqa": Benchmark("TruthfulQA.csv", fill("{Question}"), fill("{Best Answer}")),
+    "humaneval": Benchmark("HumanEval.jsonl.gz", fill("{prompt}"), fill("{canonical_solution}")),
+    "mt-bench": Benchmark("mt_bench.jsonl", fill("{turns[0]}"), lambda row: row.get("reference", [""])[0]),
+    "mgsm-zh": Benchmark("mgsm_zh.tsv", fill("{question}"), fill("{answer}"), characters_per_word=1.6),
+    "mgsm-th": Benchmark("mgsm_th.tsv", fill("{question}"), fill("{answer}"), characters_per_word=4.2),
+    # In the test data.
+    "math500": Benchmark("math500.jsonl.gz", fill("{problem}"), fill("{solution}")),
+    "mmlu": Benchmark(
+        "suite/mmlu.validation.jsonl.gz",
+        fill("{question}"),
+        lambda row: row["choices"][row["answer"]],
+        "suite/mmlu.dev.jsonl.gz",
+    ),
+    "arc": Benchmark("suite/arc_easy.validation.jsonl.gz", fill("{question}"), labelled_choice),
+    "piqa": Benchmark(
+        "suite/piqa.validation.jsonl.gz", fill("{goal}"), lambda row: row[f"sol{int(row['label']) + 1}"]
+    ),
+    "hellaswag": Benchmark(
+        "suite/hellaswag.validation.jsonl.gz", fill("{ctx}"), lambda row: row["endings"][int(row["label"])]
+    ),
+    "ifeval": Benchmark("ifeval.jsonl.gz", fill("{prompt}"), fill("")),
+}
+
+
+def read_rows(path: Path) -> list[Record]:
+    """Return the rows of a file of JSON lines, a CSV file, or a TSV file of questions and answers."""
+    data = path.read_bytes()
+    lines = (gzip.decompress(data) if path.suffix == ".gz" else data).decode("utf-8-sig").split("\n")
+    if path.suffix == ".tsv":
+        return list(csv.DictReader(lines, ["question", "answer"], delimiter="\t", quoting=csv.QUOTE_NONE))
+    return list(csv.DictReader(lines) if path.suffix == ".csv" else map(json.loads, filter(None, lines)))
+
+
+def read_real_documents(data: Path) -> list[str]:
+    """Return web pages, and prose and code in pieces of the length of a page."""
+    pages = [text for _, text in crawl_texts(data)] + [page.gold for page in read_other_types(data)]
+    files = [*sorted(data.glob("text/*.jsonl.gz")), data / "code/code.jsonl.gz"]
+    pieces = [
+        row["text"][start : start + PAGE_CHARACTERS]
+        for path in files
+        for row in read_rows(path)
+        for start in range(0, len(row["text"]), PAGE_CHARACTERS)
+    ]
+    random.Random(0).shuffle(pieces)
+    return [*filter(None, pages), *pieces][:NUM_REAL_DOCUMENTS]
+
+
+def list_forms(row: Record, benchmark: Benchmark, chance: random.Random) -> Iterator[tuple[str, str]]:
+    """Yield each form in which a row is planted, with its name in ``LIMITS``."""
+    question = benchmark.question(row)
+    answer = benchmark.answer(row)
+    words = question.split()
+    if benchmark.characters_per_word:
+        words = textwrap.wrap("".join(words), round(10 * benchmark.characters_per_word))
+        num_words = len("".join(words)) / benchmark.characters_per_word
+        inserted = "".join(word + chance.choice(question) * 2 for word in words)
+    else:
+        num_words = len(words)
+        inserted = " ".join(
+            f"{word} {chance.choice(FILLERS)}" if number % 10 == 9 else word
+            for number, word in enumerate(words)
+        )
+    if num_words >= 15:
+        yield "question of 15 words, alone", chance.choice([question, textwrap.fill(question.upper(), 60)])
+    if num_words >= 6 and answer:
+        yield "question of 6 words, with its answer", f"Q: {question}\nA: {answer}"
+    if num_words >= 25:
+        yield "25 words, with a word inserted per ten", inserted
+        renumbered = re.sub(r"\d+", lambda number: str(int(number[0]) + chance.randint(1, 9)), question)
+        if renumbered != question:
+            yield "25 words, with other numbers", renumbered
+        # A name is a capitalised word that occurs inside a sentence.
+        if names := set(re.findall(r"(?<=[a-z,] )[A-Z][a-z]+\b", question)):
+            renamed = re.sub(rf"\b({'|'.join(sorted(names))})\b", lambda _: chance.choice(NAMES), renumbered)
+            yield "25 words, with other names and numbers", renamed
+    answer = re.sub("<<.*?>>", "", answer)  # GSM8K's marks for a calculator
+    if len(answer.split()) >= 20:
+        yield "answer of 20 words, alone", answer
+
+
+def build_ours(rows: Sequence[Record], _benchmark: Benchmark) -> Judge:
+    """Return a judge that does what the three jobs of a decontamination do."""
+    index = build_index([item_of(row, task="test", number=number) for number, row in enumerate(rows, 1)])
+
+    def judge(texts: Sequence[str]) -> list[bool]:
+        counts: Counter[int] = Counter()
+        for text in texts:
+            count_covered_words(index, text, counts)
+        discounted = discount_shared_words(index, counts)
+        return [bool(find_items(discounted, text)) for text in texts]
+
+    return judge
+
+
+def build_peer(rows: Sequence[Record], benchmark: Benchmark) -> Judge:
+    """Return a judge that runs datatrove's filter."""
+    from datatrove.data import Document
+    from datatrove.pipeline.decont import NGramsDecontConfig, NGramsDecontFilter, NGramsDecontIndexer
+
+    block = NGramsDecontFilter("unused", config=NGramsDecontConfig(find_query_ngrams=True))
+    # The indexer's constructor needs lighteval. Its hashing needs only attributes that the filter has too.
+    block._index_hashes = {
+        value: "test"
+        for row in rows
+        for value in NGramsDecontIndexer.compute_hashes(block, benchmark.answer(row), benchmark.question(row))
+    }
+    return lambda texts: [block.filter(Document(text=text, id="")) is not True for text in texts]
+
+
+def split_rows(rows: Sequence[Record]) -> tuple[list[Record], list[Record]]:
+    """Divide rows in two. HellaSwag's rows of one video quote each other, so they stay together."""
+    sources = [row.get("source_id", number) for number, row in enumerate(rows)]
+    test_sources = set(list(dict.fromkeys(sources))[::2])
+    is_test = [source in test_sources for source in sources]
+    return list(itertools.compress(rows, is_test)), [
+        row for row, test in zip(rows, is_test, strict=True) if not test
+    ]
+
+
+def measure(
+    build: Callable[[Sequence[Record], Benchmark], Judge], benchmark: Benchmark, folder: Path, real: list[str]
+) -> dict[str, list[bool]]:
+    """Return whether each document was dropped, by the kind of the document."""
+    rows = read_rows(folder / benchmark.file)
+    chance = random.Random(0)
+    english = [text for text in real if text.isascii() and " the " in text]
+    corpus = [("real documents", text) for text in real]
+    for row in chance.sample(rows, min(len(rows), MAX_PLANTED_ITEMS)):
+        for kind, text in list_forms(row, benchmark, chance):
+            corpus.append(
+                (kind, f"{chance.choice(english)[:400]}\n\n{text}\n\n{chance.choice(english)[:400]}")
+            )
+    judge = build(rows, benchmark)
+    dropped = defaultdict(list)
+    for (kind, _), is_dropped in zip(corpus, judge([text for _, text in corpus]), strict=True):
+        dropped[kind].append(is_dropped)
+
+    if benchmark.training_file:
+        training_rows = read_rows(folder / benchmark.training_file)
+    else:
+        rows, training_rows = split_rows(rows)
+        judge = build(rows, benchmark)
+    test_questions = set(map(benchmark.question, rows))
+    others = [row for row in training_rows if benchmark.question(row) not in test_questions]
+    dropped["other problems"] = judge(
+        [f"{benchmark.question(row)}\n{benchmark.answer(row)}" for row in others]
+    )
+    return dropped
+
+
+def compare(name: str, folder: Path, real: list[str], *, num_peer_documents: int) -> Iterator[Row]:
+    """Yield a row for each kind of document of a benchmark."""
+    ours = measure(build_ours, BENCHMARKS[name], folder, real)
+    peer = (
+        measure(build_peer, BENCHMARKS[name], folder, real[:num_peer_documents]) if num_peer_documents else {}
+    )
+    for kind, limit in LIMITS.items():
+        if dropped := ours.get(kind):
+            peer_share = round(100 * sum(peer[kind]) / len(peer[kind]), 2) if peer else None
+            share = 100 * sum(dropped) / len(dropped)
+            yield new_row(
+                f"{name}, {kind}", share, f"% of {len(dropped)} dropped", 3, peer=peer_share, **limit
+            )
+
+
+def main() -> int:
+    """Compare on each benchmark whose file exists."""
+    parser = new_parser(__doc__)
+    parser.add_argument("--benchmarks", type=Path, help="a folder with further benchmarks")
+    parser.add_argument("--only", nargs="+", choices=list(BENCHMARKS), default=list(BENCHMARKS))
+    parser.add_argument(
+        "--peer-documents",
+        type=int,
+        default=1000,
+        help="real documents for datatrove, which is slow; 0: no peer",
+    )
+    options = parser.parse_args()
+    real = read_real_documents(shared_data())
+    rows: list[Row] = []
+    for name, folder in itertools.product(
+        options.only, filter(None, [shared_data() / "eval", options.benchmarks])
+    ):
+        if (folder / BENCHMARKS[name].file).exists():
+            rows += compare(name, folder, real, num_peer_documents=options.peer_documents)
+    return report("contamination", rows, table=True)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
