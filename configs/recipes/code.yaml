@@ -43,7 +43,7 @@ jobs:
             W3C, WTFPL, X11, Zlib, ZPL-2.1]
         - {kind: code_quality, generated_marks: true}
 
-  # MinHash of word 5-grams at a Jaccard similarity of 0.7; the longest file of a cluster survives. Unlike in the
+  # MinHash of word 5-grams at a Jaccard similarity of 0.75; the longest file of a cluster survives. Unlike in the
   # paper, licence headers do not count, since they make short files look alike.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures

@@ -38,5 +38,6 @@ jobs:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: documents, clusters: clusters.clusters}
     # Level 3 makes the files 11 to 14 % smaller, and takes about 1.7 times as long to compress them.
-    config: {reader: {input: documents}, writer: {level: 1}}
+    # The job signatures has already counted repeated ids.
+    config: {reader: {input: documents, duplicate_ids: ignore}, writer: {level: 1}}
     sharding: {over: documents}

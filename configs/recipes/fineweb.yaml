@@ -56,10 +56,11 @@ jobs:
         - {kind: fineweb_quality}
 
   # Section 3.4: MinHash of each dump alone, word 5-grams, 14 bands of 8 hashes.
+  # check: false is the paper's rule: documents that share a band form a cluster, without a comparison of their texts.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: filter.documents}
-    config: {ngram_words: 5, num_bands: 14, rows_per_band: 8}
+    config: {ngram_words: 5, num_bands: 14, rows_per_band: 8, check: false}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}

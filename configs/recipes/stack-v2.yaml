@@ -34,10 +34,11 @@ jobs:
   # near_deduplication) takes 256 hashes and has the bands chosen for the similarity: 25 of 10, as here. The longest
   # file of a cluster survives, where the paper prefers stars and forks, then the newest: set priority by to a key of
   # your metadata.
+  # check: false is the paper's rule: documents that share a band form a cluster, without a comparison of their texts.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: filter.documents}
-    config: {ngram_words: 5, num_bands: 32, rows_per_band: 8, threshold: 0.7, priority: {by: length}}
+    config: {ngram_words: 5, num_bands: 32, rows_per_band: 8, threshold: 0.7, priority: {by: length}, check: false}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}

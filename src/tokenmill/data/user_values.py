@@ -21,7 +21,7 @@ _ANNOTATION_NAME = lazy_pattern(
 )
 _ANNOTATION_PAIRS = {
     ("language_score", "language"): ("languages",),
-    ("cluster_size", "cluster_id"): (),
+    ("cluster_size", "cluster_id"): ("duplicate_of", "duplicate_similarity"),
     ("topic_label", "topic"): (),
     ("opt_outs", "encoding"): ("date", "licence", "licence_urls", "linked_licences", "tdm_policy"),
     ("wiki_revision_id", "wiki_page_id"): ("id", "url", "date", "language", "licence", "licence_urls"),

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from tools.lib.runs import run_cli
+from remote_inputs import invoke
 
 import tokenmill
 from tokenmill.data.dedup.check.greedy import find_survivors
@@ -37,7 +37,8 @@ def run_dedup(folder: Path, texts: Sequence[str], *flags: object) -> dict[str, A
     path.write_text(
         "".join(json.dumps({"id": f"{folder.name}{i}", "text": text}) + "\n" for i, text in enumerate(texts))
     )
-    run_cli("run", "dedup", "--data", path, "--run-dir", folder, "--executor=local", *flags)
+    result = invoke("run", "dedup", "--data", path, "--run-dir", folder, "--executor=local", *flags)
+    assert result.exit_code == 0, result.output
     return {
         document.id: document.metadata for document in tokenmill.read_documents(f"{folder}:dedup.rejected")
     }
@@ -93,12 +94,14 @@ def test_each_dropped_document_has_a_similar_kept_one_whatever_the_shards(tmp_pa
     settings = ("dedup_ngrams.sharding.target_bytes=15000", "dedup_matches.sharding.count=3")
     assert run_dedup(tmp_path / "sharded/a", texts, *(f"--set=jobs.{text}" for text in settings)) == dropped
 
-    settings = InspectionSettings(documents_per_domain=0)
-    [inspection] = inspect_run(str(tmp_path / "a"), "dedup", settings)
+    limits = InspectionSettings()
+    [inspection] = inspect_run(str(tmp_path / "a"), "dedup", limits)
     assert [pair.survivor.id for pair in inspection.pairs] == [
         pair.dropped.metadata["duplicate_of"] for pair in inspection.pairs
     ]
-    assert "similarity 0.7857" in html_of(str(tmp_path / "a"), [inspection], settings)
+    assert f"similarity {min(each['duplicate_similarity'] for each in dropped.values())}" in html_of(
+        str(tmp_path / "a"), [inspection], limits
+    )
 
 
 @pytest.mark.parametrize("exact_words", ["true", "false"])

@@ -45,7 +45,7 @@ MARGINAL_LIMITS_AND_AIMS = {
     ("tokens", "long"): (1.3, 1),
     ("tokens", "short"): (1.7, 1),
     ("dedup", "long"): (0.7, 0.5),
-    ("dedup", "short"): (1.3, 0.9),
+    ("dedup", "short"): (1.1, 0.9),
 }
 WORKS = ("tokens", "dedup", "web", "fineweb", "start", "datatrove", "train")
 ONE_PROCESS = ("--executor", "local")

@@ -37,9 +37,15 @@ def _list_read_runs(folder: JobFolder) -> set[tuple[str, str]]:
     return {(kind, resolve_links(run_url)) for kind, run_url in read_runs if run_url}
 
 
+def _compares_with_earlier(folder: JobFolder) -> bool:
+    return folder.job.kind.is_built_in_for("dedup_tables") and "wanted" in folder.job.inputs
+
+
 def describe_sources(findings: ScanResult) -> Iterator[str]:
     """Yield notes on the runs whose documents this run reads, or whose corpus it continues."""
-    read_runs = {source for folder in findings.files.jobs.values() for source in _list_read_runs(folder)}
+    # A job that only compares with an earlier run's documents passes none of them on.
+    readers = (folder for folder in findings.files.jobs.values() if not _compares_with_earlier(folder))
+    read_runs = {source for folder in readers for source in _list_read_runs(folder)}
     runs = {run_url for kind, run_url in read_runs if kind != "signatures"} - {
         resolve_links(findings.files.url)
     }

@@ -40,7 +40,10 @@ GENERATING = "generating-on-cpu"
 SCORING = "scoring-on-one-core"
 NOT_CALLED = "not-called"
 """The section that lists, by name only, the kernels that no shipped recipe was seen to call."""
-_CHOOSING_OPTIONS = ("extractor", "only_html", "variant", "keep_structure", "keep_prose", "sparse", "index")
+_CHOOSING_OPTIONS = (
+    *("extractor", "only_html", "variant", "keep_structure", "keep_prose", "sparse", "index"),
+    *("exact_words", "hash_bits"),
+)
 """The options that make a job or a block call other kernels, the most important first."""
 _MAX_CHILDREN = 8
 """The most child processes that compile at once. Each takes up to about 700 MB."""

@@ -8,7 +8,7 @@ which are positions in the input.
 import bisect
 import itertools
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,14 +22,14 @@ from tokenmill.data.block_report import excerpt
 from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.column_bypass import ColumnFilter, RowVerdict
 from tokenmill.data.dedup import lines, workloads
-from tokenmill.data.dedup.check.records import SIMILARITY_SCALE, decode_id, read_records
+from tokenmill.data.dedup.check.records import SIMILARITY_SCALE, read_records
 from tokenmill.data.dedup.order import list_keys
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES, Marks
 from tokenmill.data.dedup.tables import list_key_ranges, rows_of_files
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
-from tokenmill.data.packed_texts import PackedTexts, list_lengths
+from tokenmill.data.packed_texts import list_lengths
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.job import Task
@@ -73,7 +73,7 @@ def run_filter(config: DuplicateFilterConfig, task: Task) -> None:
     if config.is_checked:
         matches = read_records("matches", pieces, list_key_ranges(documents))
         matches = matches.take(np.argsort(matches.rows[:, 0]))
-        block = DropDuplicates(matches.rows, matches.strings[0])
+        block = DropDuplicates(matches.rows, list(matches.strings[0]))
     else:
         block = DropDuplicates(rows_of_files("clusters", 3, pieces, documents))
     run_blocks(task, [block], reader=config.reader, writer=config.writer, selects_rows=True)
@@ -91,7 +91,7 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
 
     annotated_keys = ("cluster_id", "cluster_size", "duplicate_of", "duplicate_similarity")
 
-    def __init__(self, rows: Rows, survivor_ids: PackedTexts | None = None) -> None:
+    def __init__(self, rows: Rows, survivor_ids: Sequence[str] | None = None) -> None:
         super().__init__("dedup")
         self._rows = rows
         self._survivor_ids = survivor_ids
@@ -175,7 +175,7 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
             self._sizes[size] = self._sizes.get(size, 0) + 1
             return annotations, None
         if self._survivor_ids is not None:
-            if survivor_id := decode_id(self._survivor_ids, index):
+            if survivor_id := self._survivor_ids[index]:
                 annotations["duplicate_of"] = survivor_id
             annotations["duplicate_similarity"] = values[3] / SIMILARITY_SCALE
         self._dropped_by_domain[domain_of(url) if url else _NO_DOMAIN] += 1

@@ -32,13 +32,13 @@ from tokenmill.config.values import added, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import run_buckets, settings_of
-from tokenmill.data.dedup.check.words import sign_words, split_words
+from tokenmill.data.dedup.check.words import split_words
 from tokenmill.data.dedup.clusters import run_clusters
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.dedup.drop import run_filter
 from tokenmill.data.dedup.gang import INDEX, cluster_in_gang
 from tokenmill.data.dedup.index import run_index
-from tokenmill.data.dedup.minhash_kernels import Hashes32, hash_bands, hash_prose, is_prose
+from tokenmill.data.dedup.minhash_kernels import Hashes32, hash_bands, hash_prose, is_prose, sign_texts
 from tokenmill.data.dedup.order import PriorityConfig, settings_digest
 from tokenmill.data.dedup.signatures import Rows, write_signatures
 from tokenmill.data.dedup.signing import sign_pieces
@@ -261,7 +261,11 @@ class MinHasher:
         words = split_words(
             texts, numbers_alike=config.numbers_alike, skip_licence_headers=config.skip_licence_headers
         )
-        sign_words(words.hashes, words.ends, config.ngram_words, self._functions, out)
+        multipliers, *offsets = self._functions
+        if offsets:
+            sign_texts(*words, config.ngram_words, multipliers, offsets[0], out)
+        else:
+            sign_texts(*words, config.ngram_words, multipliers.astype(np.uint32), None, out)
         return np.diff(words.ends, prepend=0) > 0
 
 

@@ -51,11 +51,50 @@ def signature(
     minima = np.full(len(multipliers), np.iinfo(multipliers.dtype).max, multipliers.dtype)
     num_ngrams = len(words) - n + 1
     buffer = np.empty(min(num_ngrams, _NGRAMS_PER_PASS), np.uint64)
+    _lower_by_words(minima, words, n, multipliers, offsets, buffer)
+    return minima
+
+
+@compiled
+def sign_texts(
+    words: Hashes,
+    ends: NDArray[np.int64],
+    n: int,
+    multipliers: Hashes | Hashes32,
+    offsets: Hashes | None,
+    out: Rows,
+) -> None:
+    """Write the band hashes of each text into its row of ``out``. ``ends`` bounds each text's words.
+
+    A text of fewer than n words is a single n-gram. The buffers are shared, which matters for short texts.
+    """
+    minima = np.empty(len(multipliers), multipliers.dtype)
+    buffer = np.empty(_NGRAMS_PER_PASS, np.uint64)
+    start = 0
+    for index in range(len(ends)):
+        minima[:] = np.iinfo(multipliers.dtype).max
+        _lower_by_words(
+            minima, words[start : ends[index]], min(n, ends[index] - start), multipliers, offsets, buffer
+        )
+        write_bands(minima, out[index])
+        start = ends[index]
+
+
+@compiled_lean
+def _lower_by_words(
+    minima: Hashes | Hashes32,
+    words: Hashes,
+    n: int,
+    multipliers: Hashes | Hashes32,
+    offsets: Hashes | None,
+    buffer: Hashes,
+) -> None:
+    """Lower the minima by all n-grams of a text, as many at a time as fit into ``buffer``."""
+    num_ngrams = len(words) - n + 1
     for first in range(0, num_ngrams, _NGRAMS_PER_PASS):
         ngrams = buffer[: min(_NGRAMS_PER_PASS, num_ngrams - first)]
         ngram_hashes(words, n, first, ngrams)
         lower_minima(minima, ngrams, multipliers, offsets)
-    return minima
 
 
 @compiled_lean
@@ -113,15 +152,21 @@ def _hash(multiplier: Any, offset: np.uint64 | None, value: np.uint64) -> Any:
 @compiled
 def band_hashes(minima: Hashes | Hashes32, num_bands: int) -> Hashes:
     """Return one 64-bit hash for each band of a signature, mixed as in ``ngram_hashes``."""
-    rows_per_band = len(minima) // num_bands
     hashes = np.empty(num_bands, np.uint64)
-    for band in range(num_bands):
+    write_bands(minima, hashes)
+    return hashes
+
+
+@compiled_lean
+def write_bands(minima: Hashes | Hashes32, hashes: Hashes) -> None:
+    """Write the result of ``band_hashes`` into ``hashes``."""
+    rows_per_band = len(minima) // len(hashes)
+    for band in range(len(hashes)):
         value = np.uint64(0x243F6A8885A308D3)
         for index in range(band * rows_per_band, (band + 1) * rows_per_band):
             value = (value ^ minima[index]) * np.uint64(0x9FB21C651E98DF25)
             value ^= value >> np.uint64(32)
         hashes[band] = value
-    return hashes
 
 
 @compiled_lean

@@ -104,7 +104,7 @@ def content_hash(data: Bytes) -> tuple[int, int]:
 
 def hash_contents(texts: PackedTexts) -> Rows:
     """Return the ``content_hash`` of each text, as an array of shape [texts, 2]."""
-    data = texts.data.data
+    data = texts.data.tobytes()  # slices of bytes are quicker to make and to hash than those of a memoryview
     spans = zip(texts.starts.tolist(), texts.ends.tolist(), strict=True)
     return _hash_all([data[start:end] for start, end in spans], num_words=2)
 
@@ -112,11 +112,15 @@ def hash_contents(texts: PackedTexts) -> Rows:
 def hash_names(documents: Sequence[Document]) -> Rows:
     """Return a 64-bit hash of each document's id and URL, as an array of shape [documents, 1]."""
     fields = zip(list_field(documents, "id"), list_field(documents, "url"), strict=True)
-    names = [f"{document_id}\0{url}".encode("utf-8", "surrogatepass") for document_id, url in fields]
-    return _hash_all(names, num_words=1)
+    names = [f"{document_id}\0{url}" for document_id, url in fields]
+    try:
+        encoded = list(map(str.encode, names))  # this is much faster without further arguments
+    except UnicodeEncodeError:
+        encoded = [name.encode("utf-8", "surrogatepass") for name in names]
+    return _hash_all(encoded, num_words=1)
 
 
-def _hash_all(messages: Sequence[bytes | memoryview], num_words: int) -> Rows:
+def _hash_all(messages: Sequence[bytes], num_words: int) -> Rows:
     """Return the BLAKE2b digests as little-endian words, in an array of shape [messages, num_words]."""
     new_state = blake2b(digest_size=8 * num_words).copy  # a copy is faster than parsing the arguments again
     digests = []

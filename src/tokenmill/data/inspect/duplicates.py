@@ -2,10 +2,13 @@
 
 import heapq
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from tokenmill.data.dedup.order import hash_contents, hash_names
+from tokenmill.data.dedup.survivors import name_clusters
 from tokenmill.data.document import Document
+from tokenmill.data.text.plain import encode_plain_forms
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 
@@ -20,27 +23,34 @@ class DuplicatePair(NamedTuple):
     """None if the survivor was not among the documents that were read."""
 
 
-def find_pairs(rejected: Iterable[Document], kept: Iterable[Document]) -> list[DuplicatePair]:
-    """Return the least similar of the dropped duplicates, which show best whether the threshold is right."""
+def find_pairs(rejected: Iterable[Document], kept: Mapping[str, Iterable[Document]]) -> list[DuplicatePair]:
+    """Return the least similar of the dropped duplicates, which show best whether the threshold is right.
+
+    ``kept`` has the documents among which the survivors are, for each reason of a drop.
+    """
     duplicates = (document for document in rejected if "duplicate_similarity" in document.metadata)
     shown = heapq.nsmallest(
         _NUM_PAIRS, duplicates, key=lambda document: (document.metadata["duplicate_similarity"], document.id)
     )
-    wanted = {_name_survivor(document) for document in shown if "duplicate_of" in document.metadata}
-    survivors: dict[tuple[str, str], Document] = {}
-    for document in kept if wanted else ():
-        for name in wanted & {(document.id, ""), (document.id, str(document.metadata.get("cluster_id")))}:
-            survivors.setdefault(name, document)
-        if len(survivors) == len(wanted):
-            break
-    return [DuplicatePair(document, survivors.get(_name_survivor(document))) for document in shown]
+    survivors: dict[int, Document] = {}
+    for reason, documents in kept.items():
+        waiting: dict[str, list[int]] = {}
+        for index, dropped in enumerate(shown):
+            if dropped.metadata.get("reason") == reason and "duplicate_of" in dropped.metadata:
+                waiting.setdefault(dropped.metadata["cluster_id"], []).append(index)
+        ids = {shown[indices[0]].metadata["duplicate_of"] for indices in waiting.values()}
+        for document in documents if waiting else ():
+            if document.id in ids:  # ids need not be unique, so the cluster's id decides
+                survivors |= dict.fromkeys(waiting.pop(_name_cluster(document), ()), document)
+            if not waiting:
+                break
+    return [DuplicatePair(dropped, survivors.get(index)) for index, dropped in enumerate(shown)]
 
 
-def _name_survivor(dropped: Document) -> tuple[str, str]:
-    """Return the survivor's id and, since ids need not be unique, its cluster if it is of the same run."""
-    metadata = dropped.metadata
-    cluster = metadata.get("cluster_id") if metadata.get("reason") == "duplicate" else ""
-    return str(metadata.get("duplicate_of")), str(cluster)
+def _name_cluster(survivor: Document) -> str:
+    """Return the ``cluster_id`` of the documents that are dropped for a survivor."""
+    text_hashes = hash_contents(encode_plain_forms([survivor]))[:, 0]
+    return f"{name_clusters(text_hashes, hash_names([survivor])[:, 0])[0]:016x}"
 
 
 def list_earlier_files(folder: JobFolder) -> Iterator[Piece]:

@@ -4,7 +4,8 @@ Documents are sampled by a hash of their id, so the page is reproducible and ind
 """
 
 import io
-from collections.abc import Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,6 +14,7 @@ from tokenmill.data.document import EXTENSION, Document
 from tokenmill.data.groups import UNKNOWN, domain_of
 from tokenmill.data.inspect import search, tokens
 from tokenmill.data.inspect.atlas import add_to_sample
+from tokenmill.data.inspect.duplicates import DuplicatePair, find_pairs, list_earlier_files
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import ConfigError
 from tokenmill.operations.funnel import blocks_of
@@ -27,6 +29,7 @@ from tokenmill.run_folder.reporting.masking import Mask, read_masks
 _EXCERPT_CHARACTERS = 1200
 _SAMPLES = ("Kept documents", "Dropped documents")
 """Titles of the pipeline's own figures that are left out, since this page shows such samples itself."""
+_PAIRS_TITLE = "Duplicates side by side"
 _STYLE = Html(
     f"""<style>{tokens.STYLE}"""
     """
@@ -81,6 +84,8 @@ class Inspection:
     """Samples of the job's tokenized documents."""
     figures: Sequence[Mapping[str, Any]] = ()
     """The job's own figures: removed lines and sentences, duplicate pairs."""
+    pairs: Sequence[DuplicatePair] = ()
+    """Dropped duplicates with their survivors, if the job has dropped them after a check."""
     mask: Mask | None = None
     """Hides personal data, if the job sees documents from before the run's PII removal."""
 
@@ -163,8 +168,34 @@ def _inspect(
         if figure["kind"] in ("texts", "table") and figure["title"] not in _SAMPLES
     ]
     counters = manifest.get("counters", {})
+    pairs = _find_duplicate_pairs(folder, ports, settings.most_documents)
+    if pairs:
+        figures = [figure for figure in figures if figure["title"] != _PAIRS_TITLE]
     return Inspection(
-        job=name, domains=domains, left_out=num_unread_files, counters=counters, figures=figures
+        job=name, domains=domains, left_out=num_unread_files, counters=counters, figures=figures, pairs=pairs
+    )
+
+
+def _find_duplicate_pairs(
+    folder: JobFolder, ports: Mapping[str, Sequence[Piece]], max_documents: int
+) -> list[DuplicatePair]:
+    """Return some of the duplicates that a job has dropped, with their survivors in this or an earlier run."""
+    if not (folder.job.kind.is_built_in_for("dedup_filter") and folder.job.config.get("is_checked")):
+        return []
+
+    def read(pieces: Iterable[Piece]) -> Iterator[Document]:
+        documents = (
+            document for piece in pieces if storage.exists(piece.url) for document in _documents(piece)
+        )
+        return itertools.islice(documents, max_documents)
+
+    writer = folder.job.config["writer"]
+    return find_pairs(
+        read(ports.get(writer["rejected_port"], ())),
+        {
+            "duplicate": read(ports.get(writer["port"], ())),
+            "duplicate_of_earlier": read(list_earlier_files(folder)),
+        },
     )
 
 
@@ -235,7 +266,26 @@ def _documents_part(inspection: Inspection, settings: InspectionSettings) -> Htm
         note += f"; {units.counted(inspection.left_out, 'file')} not read"
     content = [tag("p.quiet", note), _funnel(inspection.counters), _table(inspection, shown)]
     content += [_domain(name, inspection.domains[name]) for name in shown]
+    if inspection.pairs:
+        content += [tag("h3", _PAIRS_TITLE), tag("p.quiet", "These are the least similar ones.")]
+        content += map(_duplicate_pair, inspection.pairs)
     return join(*content, page.figure_grid(inspection.figures))
+
+
+def _duplicate_pair(pair: DuplicatePair) -> Html:
+    """Render a survivor and its dropped duplicate in two columns."""
+    metadata = pair.dropped.metadata
+    if pair.survivor is not None:
+        survivor = _article(pair.survivor)
+    elif "duplicate_of" in metadata:
+        survivor = tag(
+            "p.quiet", f"{metadata['duplicate_of']}, which is not among the documents that were read"
+        )
+    else:
+        survivor = tag("p.quiet", "a document of an earlier run, whose text is gone")
+    title = f"dropped, with the similarity {metadata['duplicate_similarity']}"
+    kept_column = tag("div", tag("h4", "kept"), survivor)
+    return tag("div.pair.samples", kept_column, tag("div", tag("h4", title), _article(pair.dropped)))
 
 
 def _funnel(counters: Mapping[str, float]) -> Html:
@@ -293,5 +343,5 @@ def _article(document: Document) -> Html:
 
 
 def _metadata_note(metadata: Mapping[str, Any]) -> str:
-    names = ("language", "language_score", "perplexity", "cluster_size", "error")
+    names = ("language", "language_score", "perplexity", "cluster_size", "duplicate_of", "error")
     return ", ".join(f"{name} {metadata[name]}" for name in names if name in metadata)

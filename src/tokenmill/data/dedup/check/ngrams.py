@@ -19,7 +19,6 @@ from tokenmill.data.dedup.check.records import (
     TEXT,
     Records,
     join_records,
-    pad_ids,
     take_strings,
     write_records,
 )
@@ -32,7 +31,7 @@ from tokenmill.data.dedup.tables import rows_of_files
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns, list_field
 from tokenmill.data.formats.flat_lines import parse_flat_lines
-from tokenmill.data.packed_texts import PackedTexts
+from tokenmill.data.packed_texts import PackedTexts, pack_texts
 from tokenmill.data.readers import ReaderConfig, read_lazily
 from tokenmill.data.task_reading import account_of, keep_rows
 from tokenmill.data.text.plain import encode_plain_forms
@@ -40,6 +39,9 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
+
+_BATCH_DOCUMENTS = 8192
+"""Most rows of a batch are only skipped, so its fixed cost matters more than in other jobs."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,7 +94,10 @@ def read_again(task: Task, reader: ReaderConfig) -> Iterator[Sequence[Document]]
     account = account_of(task)
     keep_rows(task, account, selecting=reader)
     account.parse_flat_lines = parse_flat_lines
-    return read_lazily(pieces_of(task, reader.input), replace(reader, duplicate_ids="ignore"), account)
+    pieces = pieces_of(task, reader.input)
+    return read_lazily(
+        pieces, replace(reader, duplicate_ids="ignore"), account, max_documents=_BATCH_DOCUMENTS
+    )
 
 
 def select_documents(batch: Sequence[Document], mask: NDArray[np.bool_]) -> Sequence[Document]:
@@ -130,7 +135,7 @@ class MemberNgrams:
         ngrams = list_ngrams(words, config.ngram_words)
         sizes = np.zeros(len(rows), np.int64)
         sizes[is_first] = ngrams.sizes
-        strings = [PackedTexts(ngrams.data, sizes.cumsum()), pad_ids(list_field(documents, "id"))]
+        strings = [PackedTexts(ngrams.data, sizes.cumsum()), pack_texts(list_field(documents, "id"))]
         self._parts.append(Records(rows, strings))
 
     def write(self, task: Task) -> None:

@@ -1,8 +1,7 @@
 """The files of the check: sorted rows of integers, each with some byte strings of any length.
 
-``NAME.table`` is a table (see ``dedup.tables``), and ``NAME.bytes`` has the strings, row after row. The last
-columns of a row are the offsets at which its strings start, and the offset at which the last one ends.
-A job that reads 32-bit n-grams in place needs them aligned, so ``pad_ids`` fills up the ids beside them.
+``NAME.table`` is a table (see ``dedup.tables``), and ``NAME.bytes`` has the strings, column after column. The
+last integers of a row are the offsets at which each of its strings starts and ends.
 
     kind       integers                                                     strings
     members    cluster, key, priority, hash of the text, hash of the name   n-grams, id
@@ -10,16 +9,18 @@ A job that reads 32-bit n-grams in place needs them aligned, so ``pad_ids`` fill
 """
 
 import itertools
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill import storage
+from tokenmill.base.jit import compiled_lean
+from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.dedup.tables import TableFile, read_key_ranges, write_table
-from tokenmill.data.packed_texts import PackedTexts, pack_texts
+from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
 
@@ -30,7 +31,6 @@ SIMILARITY_SCALE = 10_000
 _SHAPES = {"members": (5, 2), "matches": (4, 1)}
 """The numbers of integers and of strings in each kind of record."""
 _WRITTEN_STRINGS = 4096
-_PADDING = b"\xff"
 
 
 class Records(NamedTuple):
@@ -42,18 +42,6 @@ class Records(NamedTuple):
     def take(self, indices: NDArray[np.intp]) -> "Records":
         """Return the records at some indices, without copying their strings."""
         return Records(self.rows[indices], [take_strings(column, indices) for column in self.strings])
-
-
-def pad_ids(ids: Iterable[str]) -> PackedTexts:
-    """Encode ids, and append the byte 0xFF until each has a multiple of four bytes. UTF-8 lacks that byte."""
-    encoded = (document_id.encode("utf-8", "surrogatepass") for document_id in ids)
-    return pack_texts([data + _PADDING * (-len(data) % 4) for data in encoded])
-
-
-def decode_id(ids: PackedTexts, index: int) -> str:
-    """Return one of the ids from ``pad_ids``."""
-    data = ids.data.data[ids.starts[index] : ids.ends[index]]
-    return bytes(data).rstrip(_PADDING).decode("utf-8", "surrogatepass")
 
 
 def take_strings(strings: PackedTexts, indices: NDArray[np.intp]) -> PackedTexts:
@@ -87,57 +75,58 @@ def _join(parts: Sequence[PackedTexts]) -> PackedTexts:
 
 def write_records(task: Task, port: str, kind: str, records: Records) -> None:
     """Write the shard's records, which must be sorted by their first column."""
-    sizes = np.column_stack([column.sizes for column in records.strings])
-    ends = sizes.cumsum().reshape(sizes.shape)
-    offsets = np.column_stack([ends[:, 0] - sizes[:, 0], ends]).astype(np.uint64)
-    with task.output(f"{port}/{task.shard_name}.table") as output:
-        write_table(output, kind, np.hstack([records.rows, offsets]))
+    offsets = []
     with task.output(f"{port}/{task.shard_name}.bytes") as output:
-        for first in range(0, len(records.rows), _WRITTEN_STRINGS):
-            columns = [_list_views(column[first : first + _WRITTEN_STRINGS]) for column in records.strings]
-            output.write(b"".join(itertools.chain.from_iterable(zip(*columns, strict=True))))
+        for column in records.strings:
+            ends = output.num_bytes + column.sizes.cumsum()
+            offsets += [(ends - column.sizes).astype(np.uint64), ends.astype(np.uint64)]
+            for first in range(0, len(column), _WRITTEN_STRINGS):
+                strings = column[first : first + _WRITTEN_STRINGS]
+                data = np.empty(strings.sizes.sum(), np.uint8)
+                _concatenate(strings.data, strings.starts, strings.ends, data)
+                output.write(data.data)
+    with task.output(f"{port}/{task.shard_name}.table") as output:
+        write_table(output, kind, np.column_stack([records.rows, *offsets]))
 
 
-def _list_views(strings: PackedTexts) -> list[memoryview]:
-    data = strings.data.data
-    return [
-        data[start:end] for start, end in zip(strings.starts.tolist(), strings.ends.tolist(), strict=True)
-    ]
+@compiled_lean
+def _concatenate(data: Bytes, starts: Offsets, ends: Offsets, output: Bytes) -> None:
+    size = 0
+    for index in range(len(ends)):
+        copy_into(output[size:], data[starts[index] : ends[index]])
+        size += ends[index] - starts[index]
 
 
-def read_records(kind: str, pieces: Sequence[Piece], spans: Iterable[tuple[int, int]]) -> Records:
+def read_records(kind: str, pieces: Sequence[Piece], spans: Sequence[tuple[int, int]]) -> Records:
     """Read the records of all files whose first column is in one of the half-open ranges ``spans``.
 
     Raises:
         FormatError: a file is of another kind, or is truncated.
     """
     num_integers, num_strings = _SHAPES[kind]
-    spans = list(spans)
     url_by_name = {piece.name: piece.url for piece in pieces}
-    # Read the tables first, so that all strings can be read into one array.
-    found: list[tuple[str, Rows]] = []
+    blocks = [np.empty((0, num_integers + 2 * num_strings), np.uint64)]
+    ranges: list[tuple[str, list[list[int]]]] = []  # a file of strings, and the range of each column in it
     for name in filter(lambda name: name.endswith(".table"), url_by_name):
         with storage.open_input(url_by_name[name]) as file:
-            blocks = read_key_ranges(TableFile(file, kind, url_by_name[name]), spans)
-            strings_url = url_by_name[f"{name.removesuffix('.table')}.bytes"]
-            found += [(strings_url, block) for block in blocks if len(block)]
-    data = np.empty(sum(int(block[-1, -1] - block[0, num_integers]) for _, block in found), np.uint8)
-    offsets = [np.empty((0, num_strings + 1), np.int64)]
-    filled = 0
-    for url, block in found:
-        start = int(block[0, num_integers])
-        size = int(block[-1, -1]) - start
+            for block in filter(len, read_key_ranges(TableFile(file, kind, url_by_name[name]), spans)):
+                blocks.append(block)
+                edges = np.column_stack([block[0, num_integers::2], block[-1, num_integers + 1 :: 2]])
+                ranges.append((url_by_name[f"{name.removesuffix('.table')}.bytes"], edges.tolist()))
+    table = np.concatenate(blocks)
+    sizes = (table[:, num_integers + 1 :: 2] - table[:, num_integers::2]).astype(np.int64).T
+
+    # Each column's strings are read into one array, in which they follow each other without gaps.
+    columns = [np.empty(column_sizes.sum(), np.uint8) for column_sizes in sizes]
+    unfilled = list(columns)
+    for url, column_ranges in ranges:
         with storage.open_input(url) as file:
-            file.seek(start)
-            chunk = file.read(size)
-        if len(chunk) != size:  # the kernels check no bounds
-            raise FormatError(
-                "a deduplication file is truncated", where=url, expected=f"{start + size} bytes"
-            )
-        data[filled : filled + size] = np.frombuffer(chunk, np.uint8)
-        offsets.append(block[:, num_integers:].astype(np.int64) + (filled - start))
-        filled += size
-    rows = [np.empty((0, num_integers), np.uint64), *(block[:, :num_integers] for _, block in found)]
-    edges = np.concatenate(offsets).T
-    strings = [PackedTexts(data, ends, starts) for starts, ends in itertools.pairwise(edges)]
-    return Records(np.concatenate(rows), strings)
+            for index, (start, end) in enumerate(column_ranges):
+                file.seek(start)
+                data = file.read(end - start)
+                if len(data) != end - start:
+                    raise FormatError("a deduplication file is truncated", where=url, expected=f"{end} bytes")
+                unfilled[index][: len(data)] = np.frombuffer(data, np.uint8)
+                unfilled[index] = unfilled[index][len(data) :]
+    strings = list(map(PackedTexts, columns, sizes.cumsum(axis=1)))
+    return Records(table[:, :num_integers], strings)

@@ -19,11 +19,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
-from tokenmill.base.jit.arrays import copy_into
+from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.dedup.compared import IDEOGRAPHS, SMALL_ALPHABETS
-from tokenmill.data.dedup.minhash_kernels import hash_bands, ngram_hashes
-from tokenmill.data.dedup.signatures import Rows
+from tokenmill.data.dedup.minhash_kernels import ngram_hashes
 from tokenmill.data.dedup.tables import distinct
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts, pack_texts
 from tokenmill.data.source_files.headers import strip_licence_header
@@ -184,17 +182,6 @@ def _is_operator(previous: int, code: int, following: int) -> bool:
     if 0x30 <= next_code <= 0x39 or next_code in (_EQUALS_SIGN, _PARENTHESIS):
         return True
     return code == _EXCLAMATION_MARK and (0x30 <= previous <= 0x39 or following & _CLASS_MASK == _LETTER)
-
-
-@compiled
-def sign_words(hashes: Hashes, ends: Offsets, n: int, functions: Rows, out: Rows) -> None:
-    """Write the band hashes of each text that has words into its row of ``out``."""
-    start = 0
-    for index in range(len(ends)):
-        words = hashes[start : ends[index]]
-        start = ends[index]
-        if len(words):
-            copy_into(out[index], hash_bands(words, min(n, len(words)), functions, out.shape[1]))
 
 
 def list_ngrams(words: ExactWords, n: int) -> PackedTexts:
