@@ -9,7 +9,7 @@ from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.flags.typed import TypedFlag
 
-DEFAULT_JOBS = ["clean", "clusters", "dedup"]
+DEFAULT_JOBS = ["clean", "clusters", "dedup_ngrams", "dedup_matches", "dedup"]
 ALL_STEPS = {
     "where": "score >= 3",
     "remove-pii": "true",
@@ -63,6 +63,7 @@ def test_each_job_reads_documents_from_last_enabled_job_before_it():
 
     assert list_sources({"vocab-size": "500"}) == {
         "clusters": "clean.documents",
+        "dedup_ngrams": "clean.documents",
         "dedup": "clean.documents",
         "tokenizer": "dedup.documents",
         "tokens": "dedup.documents",
@@ -70,6 +71,7 @@ def test_each_job_reads_documents_from_last_enabled_job_before_it():
     assert list_sources(ALL_STEPS) == {
         "where": "clean.documents",
         "clusters": "where.documents",
+        "dedup_ngrams": "where.documents",
         "dedup": "where.documents",
         "pii": "dedup.documents",
         "decontaminate": "pii.documents",

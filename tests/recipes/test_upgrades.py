@@ -86,7 +86,7 @@ def test_one_edit_changes_a_default_of_a_recipe_and_a_stored_run_keeps_its_finis
     for _ in range(2):  # the first command records the run again
         assert run("run") == finished
     assert "keeps the jobs and defaults that it started with" in caplog.text
-    assert len(finished) == 4
+    assert len(finished) == 6
     assert not run("new").keys() & finished.keys()
 
 

@@ -32,7 +32,10 @@ HOOK = Path(__file__).resolve().parent / "hook"
 MAX_SECONDS = 1200.0
 """Timeout of a command; generous, for a busy machine."""
 FILTERS = ("gopher_repetition", "gopher_quality", "fineweb_quality")
-JOBS = ("extract", "filter", "signatures", "buckets", "clusters", "dedup", "tokenizer", "tokens")
+JOBS = (
+    *("extract", "filter", "signatures", "buckets", "clusters"),
+    *("dedup_ngrams", "dedup_matches", "dedup", "tokenizer", "tokens"),
+)
 WRITE_ONCE = ("tokenizer",)
 """Jobs whose files are one write each."""
 MINHASH = "tokenmill.data.dedup.minhash"

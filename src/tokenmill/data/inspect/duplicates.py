@@ -39,7 +39,7 @@ def find_pairs(rejected: Iterable[Document], kept: Mapping[str, Iterable[Documen
             if dropped.metadata.get("reason") == reason and "duplicate_of" in dropped.metadata:
                 waiting.setdefault(dropped.metadata["cluster_id"], []).append(index)
         ids = {shown[indices[0]].metadata["duplicate_of"] for indices in waiting.values()}
-        for document in documents if waiting else ():
+        for document in documents:
             if document.id in ids:  # ids need not be unique, so the cluster's id decides
                 survivors |= dict.fromkeys(waiting.pop(_name_cluster(document), ()), document)
             if not waiting:

@@ -179,7 +179,7 @@ def _inspect(
 def _find_duplicate_pairs(
     folder: JobFolder, ports: Mapping[str, Sequence[Piece]], max_documents: int
 ) -> list[DuplicatePair]:
-    """Return some of the duplicates that a job has dropped, with their survivors in this or an earlier run."""
+    """Return some of the duplicates that a job has dropped, with survivors from this or an earlier run."""
     if not (folder.job.kind.is_built_in_for("dedup_filter") and folder.job.config.get("is_checked")):
         return []
 

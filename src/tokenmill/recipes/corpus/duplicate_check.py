@@ -113,11 +113,11 @@ def _read_index_options(draft: RecipeDraft, source: str) -> Mapping[str, Any]:
     """Return the defaults that this pass gave to the job of another run whose signatures are the index."""
     parent = source.partition(".")[0]
     config = _read_section(draft, parent, "config") if parent in draft.jobs else {}
-    for path in paths_of(draft.inputs.get(source))[:1] if draft.need_inputs else ():
-        output = parse_output(path)
-        if output and is_run(run_url := input_url(output.run_url)):
-            folder = folders_of(run_url).get(output.job)
-            config = folder.job.config if folder else {}
+    paths = paths_of(draft.inputs.get(source))
+    output = parse_output(paths[0]) if paths and draft.need_inputs else None
+    if output and is_run(input_url(output.run_url)):
+        folder = folders_of(input_url(output.run_url)).get(output.job)
+        config = folder.job.config if folder else {}
     return {key: config[key] for key in earlier.INHERITED_HASH_OPTIONS if key in config}
 
 

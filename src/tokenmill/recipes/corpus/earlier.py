@@ -333,7 +333,7 @@ def _list_candidates(url: str, folders: Mapping[str, JobFolder]) -> list[_Earlie
 
 
 def _computes_signatures(job: Job) -> bool:
-    is_gang = job.kind.is_built_in_for("dedup_tables") and "rows_per_band" in job.config
+    is_gang = job.kind.is_built_in_for("dedup_tables") and {"rows_per_band", "reader"} <= job.config.keys()
     return is_gang or job.kind.role == "minhash"
 
 

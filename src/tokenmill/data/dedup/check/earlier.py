@@ -166,7 +166,7 @@ def run_ngrams(config: NgramsConfig, task: Task) -> None:
     clusters = wanted[order, 2]
 
     collected = MemberNgrams(config)
-    for batch in read_again(task, config.reader) if len(wanted) else ():
+    for batch in read_again(task, config.reader, num_wanted=len(wanted)):
         # Names are quick to hash, but need not be unique. So the texts decide among those that remain.
         batch_names = hash_names(batch)[:, 0]
         _, is_named = _search(names, batch_names)

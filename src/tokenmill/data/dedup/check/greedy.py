@@ -35,7 +35,7 @@ _BUCKET_DOCUMENTS = 4
 _BAND_PROBABILITY = 0.18
 """The probability that two documents at the threshold agree in a band of the shortest length."""
 _LENGTH_FACTORS = (1, 1.5, 2, 2.5, 3, 4)
-_MAX_SHORTEST_BAND = 32
+_MAX_BASE_LENGTH = 32
 _HALF = np.uint64(32)
 
 
@@ -50,7 +50,7 @@ def find_survivors(
         is_earlier: marks the documents of earlier runs, which are all kept.
         threshold: the similarity from which a document is dropped.
     """
-    shortest = min(max(1, round(math.log(_BAND_PROBABILITY, threshold))), _MAX_SHORTEST_BAND)
+    shortest = min(max(1, round(math.log(_BAND_PROBABILITY, threshold))), _MAX_BASE_LENGTH)
     lengths = np.array(sorted({math.ceil(shortest * factor) for factor in _LENGTH_FACTORS}))
     multipliers = np.array([settings_digest(index) >> 32 | 1 for index in range(_NUM_MINIMA)], np.uint32)
     spans = np.column_stack([ngrams.starts, ngrams.ends]) // 4

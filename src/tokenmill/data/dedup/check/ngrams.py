@@ -74,7 +74,7 @@ def run(config: NgramsConfig, task: Task) -> None:
     keys = np.ascontiguousarray(members[:, 0])
     collected = MemberNgrams(config)
     other_content = OtherContent(task)
-    for batch in read_again(task, config.reader) if len(members) else ():
+    for batch in read_again(task, config.reader, num_wanted=len(members)):
         batch_keys = list_keys(batch)
         rows = np.minimum(keys.searchsorted(batch_keys), len(keys) - 1)
         is_member = keys[rows] == batch_keys
@@ -89,12 +89,15 @@ def run(config: NgramsConfig, task: Task) -> None:
     collected.write(task)
 
 
-def read_again(task: Task, reader: ReaderConfig) -> Iterator[Sequence[Document]]:
-    """Yield the shard's documents as the job of the signatures has read them. That job reports any faults."""
+def read_again(task: Task, reader: ReaderConfig, *, num_wanted: int) -> Iterator[Sequence[Document]]:
+    """Yield the shard's documents as the job of the signatures has read them. That job reports any faults.
+
+    Nothing is read if the caller wants no document.
+    """
     account = account_of(task)
     keep_rows(task, account, selecting=reader)
     account.parse_flat_lines = parse_flat_lines
-    pieces = pieces_of(task, reader.input)
+    pieces = pieces_of(task, reader.input) if num_wanted else ()
     return read_lazily(
         pieces, replace(reader, duplicate_ids="ignore"), account, max_documents=_BATCH_DOCUMENTS
     )
