@@ -159,11 +159,11 @@ def test_edited_default_of_a_custom_config_is_the_users_change(command, monkeypa
 def test_job_cleaned_by_a_deleted_version_is_named_and_refuses_a_typed_version(command, caplog):
     Path("mine.yaml").write_text(
         "name: mine\ninputs: {documents: in.jsonl}\njobs:\n  clean: {entry: tokenmill.data.pipeline.run, "
-        "inputs: {documents: documents}, config: {blocks: [{kind: pii}]}}"
+        "inputs: {documents: documents}, config: {blocks: [{kind: pii, version: 4}]}}"
     )
     tokenmill.run("mine.yaml", "run", executor="local")
     [file] = Path("run").glob("jobs/*/job.yaml")
-    file.write_text(file.read_text().replace('"version": 5', '"version": 2'))
+    file.write_text(file.read_text().replace('"version": 4', '"version": 2'))
     for _ in range(2):  # the first command records the job again, with the newest version
         with pytest.raises(ConfigError, match="version 2 of the block pii"):
             load_for_run("mine.yaml", ["jobs.clean.config.blocks.pii.version=4"], "run")

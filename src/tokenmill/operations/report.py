@@ -41,8 +41,8 @@ from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.files.logs import read_log_end
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.masking import Mask, find_masks
 from tokenmill.run_folder.reading import driver_of, find_replaced_folders, read_run
-from tokenmill.run_folder.reporting.masking import Mask, find_masks
 from tokenmill.run_folder.reporting.telemetry import Counters, is_warning
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import run_redactor

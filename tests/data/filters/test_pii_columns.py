@@ -7,7 +7,7 @@ import pytest
 from tokenmill.data.document import Document
 from tokenmill.data.filters.pii import Pii, PiiConfig
 from tokenmill.data.pseudonyms import make_pseudonym, replace_all_parts
-from tokenmill.run_folder.reporting.masking import Mask
+from tokenmill.run_folder.masking import Mask
 
 pytest.importorskip("phonenumbers")
 

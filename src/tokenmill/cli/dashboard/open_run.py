@@ -20,8 +20,8 @@ from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.events import Event, read_events
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.masking import Mask, find_masks
 from tokenmill.run_folder.reading import driver_of, read_run
-from tokenmill.run_folder.reporting.masking import Mask, find_masks
 from tokenmill.storage.confinement import check_url
 
 Value = TypeVar("Value")

@@ -22,7 +22,7 @@ from tokenmill.data.pseudonyms import PART, make_pseudonym, replace_all_parts
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.row_text import RowText
 from tokenmill.data.text.json_text import make_keys_unique
-from tokenmill.run_folder.reporting.masking import Mask
+from tokenmill.run_folder.masking import Mask
 
 _MAY_MATCH = lazy_pattern(r"[@%\\]|\d\D{0,4}\d\D{0,4}\d|:[0-9A-Fa-f]*:")
 _URL = lazy_pattern(r"(?:[A-Za-z][\w+.-]*://|www\.|tel:)\S+")
@@ -134,7 +134,7 @@ class ColumnCleaner:
             return value if cleaned is digits else cleaned
         return value
 
-    def _clean_object(self, value: dict[str, Any]) -> dict[str, Any]:
+    def _clean_object(self, value: dict[Any, Any]) -> dict[Any, Any]:
         items = {key: self._clean(str(key), item) for key, item in value.items()}
         new_keys = {key: self._clean_string("", key) if isinstance(key, str) else key for key in value}
         if all(items[key] is value[key] and new_keys[key] is key for key in value):

@@ -21,10 +21,10 @@ from tokenmill.operations.funnel import blocks_of
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.masking import Mask, read_masks
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.reporting import page, units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
-from tokenmill.run_folder.reporting.masking import Mask, read_masks
 
 _EXCERPT_CHARACTERS = 1200
 _SAMPLES = ("Kept documents", "Dropped documents")

@@ -25,9 +25,9 @@ from tokenmill.operations.passes.steps import StepItem, StepLoad, StepPart, Step
 from tokenmill.run_folder.files.layout import PER_GROUP, group_name
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.masking import Mask, read_masks
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import guard_cache, refuse_unfinished
-from tokenmill.run_folder.reporting.masking import Mask, read_masks
 
 INDEX_SHARE = 3
 """Estimated size of an index, as a multiple of the stored size of its documents."""

@@ -36,7 +36,7 @@ from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.run_folder.reporting.masking import Mask
+from tokenmill.run_folder.masking import Mask
 from tokenmill.storage.temporary import temporary_folder
 
 EXAMPLE_QUERY = '"exact words" AND (one OR other) -without'

@@ -24,9 +24,9 @@ from tokenmill.operations.funnel import blocks_of
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
 from tokenmill.run_folder.jobs.job import list_blocks
 from tokenmill.run_folder.jobs.ports import is_built_in
+from tokenmill.run_folder.masking import Mask
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markdown import escape_markdown, write_table
-from tokenmill.run_folder.reporting.masking import Mask
 from tokenmill.storage.hub import HubPath
 
 _MAX_LICENCES = 25

@@ -36,7 +36,7 @@ from tokenmill.data.pseudonyms import replace_all_parts
 from tokenmill.data.removal.earlier import hash_signed
 from tokenmill.data.removal_rules.rules import Rules, digest_document, fold_text, is_markup, list_member_ids
 from tokenmill.errors import FormatError
-from tokenmill.run_folder.reporting.masking import Mask
+from tokenmill.run_folder.masking import Mask
 
 Grams = NDArray[np.uint64]
 """The sorted, distinct hashes of a text's word n-grams."""

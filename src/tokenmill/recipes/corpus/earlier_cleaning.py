@@ -133,7 +133,7 @@ def _with_block(draft: RecipeDraft, earlier: _RecordedRun, kind: str) -> RecipeD
 
 
 def _with_pii_options(
-    draft: RecipeDraft, name: str, earlier: _RecordedRun, typed_keys: set[str | int]
+    draft: RecipeDraft, name: str, earlier: _RecordedRun, typed_keys: set[str]
 ) -> RecipeDraft:
     """Copy the options of the block ``pii`` from the earlier job of the same name, except its version."""
     job = draft.jobs[name]

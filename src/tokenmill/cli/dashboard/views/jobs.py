@@ -19,9 +19,9 @@ from tokenmill.operations.report import add_curves
 from tokenmill.operations.report_sections.jobs import job_html
 from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.evidence.records import AttemptRecord
+from tokenmill.run_folder.masking import Mask
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, choices, join, link, note, pill, section, table, tag
-from tokenmill.run_folder.reporting.masking import Mask
 from tokenmill.run_folder.reporting.page import meter
 
 _PAGE_SIZE = 50
@@ -137,12 +137,13 @@ def _render_shard_table(run: OpenRun, job: str, query: Query) -> Html:
     shown, pages = paginate(
         sorted(shards, key=lambda shard: _SHARD_STATES.index(states[shard])), query, _PAGE_SIZE
     )
+    mask = run.find_mask(job)
     rows = [
         [
             link(shard, query.only("run").address(view="jobs", job=job, shard=shard)),
             pill(states[shard]),
             len({record.attempt for record in by_shard.get(shard, ())}),
-            *(_attempt_cells(by_shard[shard][0], job, query) if shard in by_shard else [""] * 4),
+            *(_attempt_cells(by_shard[shard][0], job, query, mask) if shard in by_shard else [""] * 4),
         ]
         for shard in shown
     ]
