@@ -123,8 +123,10 @@ def _take_options(
     options = dict(_read_section(config, section))
     if not options:
         return draft, {}
-    kept = {key: options.pop(key) for key in keeps if key in options}
-    return draft.with_job(name, {**draft.jobs[name], "config": {**config, section: kept}}), options
+    remaining = {key: value for key, value in config.items() if key != section}
+    if kept := {key: options.pop(key) for key in keeps if key in options}:
+        remaining[section] = kept
+    return draft.with_job(name, {**draft.jobs[name], "config": remaining}), options
 
 
 def _refuse_other_data(draft: RecipeDraft, corpus: str, readers: Sequence[str]) -> None:

@@ -14,7 +14,7 @@ import inspect
 import textwrap
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.config.custom import blaming
@@ -83,7 +83,7 @@ def _load_filter(config: CallConfig) -> Any:
     where = f"lambda.function: {_STORED_MODULE.sub('', config.function)}"
     if inspect.isclass(custom):
         _refuse_required_arguments(custom, where)
-        function = custom.judge
+        function = cast("Any", custom).judge
         is_unbound = inspect.isfunction(inspect.getattr_static(custom, "judge"))
         check_takes_one(functools.partial(function, None) if is_unbound else function, where, _SIGNATURE)
     else:
