@@ -19,7 +19,7 @@ inputs:
   # Finished runs of earlier code: their files, tokenizer and removals count here too (docs/reference/deduplication.md).
   earlier: []
 
-options: [text-column, vocab-size, validation-share]
+options: [text-column, filter, vocab-size, validation-share]
 
 jobs:
   # Secrets go first, so that the run stores none, not even in rejected files. The placeholder is a plain word,

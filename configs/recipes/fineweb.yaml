@@ -21,6 +21,7 @@ inputs:
   tokenizer: []
 
 options:
+  - filter
   - vocab-size
   - validation-share
   - name: language-first

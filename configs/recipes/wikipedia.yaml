@@ -14,7 +14,7 @@ inputs:
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
 
-options: [vocab-size, validation-share]
+options: [filter, vocab-size, validation-share]
 
 jobs:
   # Drops pages that are little more than columns of numbers.
