@@ -42,6 +42,7 @@ def project(tmp_path, monkeypatch):
     Path("rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     yield
     sys.modules.pop("my_rules", None)
+    sys.modules.pop("other_rules", None)
 
 
 def load(recipe, *overrides, **flags):
@@ -112,6 +113,16 @@ def test_edit_of_a_filter_or_its_word_list_runs_the_filter_again():
     assert run(filter=FILTER) == ["An advert.", "A story."]
     Path("my_rules.py").write_text(RULES.replace("not in", "in"))
     assert run(filter=FILTER) == ["A banner."]
+
+
+@pytest.mark.not_quick
+def test_edit_of_a_word_list_in_the_working_folder_runs_a_filter_of_another_folder_again():
+    Path("code").mkdir()
+    source = RULES.replace('"banned.txt"', "WORDS") + 'WORDS = "banned.txt"\n'
+    Path("code/other_rules.py").write_text(source)
+    assert run(filter="code/other_rules.py:judge") == ["A banner.", "A story."]
+    Path("banned.txt").write_text("banner")
+    assert run(filter="code/other_rules.py:judge") == ["An advert.", "A story."]
 
 
 @pytest.mark.not_quick

@@ -6,7 +6,7 @@
                                             <run>/code/current.json names the snapshot of new launches
 
 ``modules`` finds the user's files, ``archives`` packs files, ``snapshot`` stores them in the run, and
-``loader`` imports from the snapshot.
+``loader`` imports from the snapshot. ``read_paths`` finds the data files that modules read in place.
 
 A script is frozen with its whole project: ``scripts`` parses its command, ``project`` and ``project_search``
 find its files, and ``script_code`` leaves out the files that ``script_history`` shows to be outputs.

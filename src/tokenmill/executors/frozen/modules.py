@@ -26,6 +26,7 @@ from tokenmill.base.code_digests import MAIN, main_digest
 from tokenmill.base.imports import list_imports, parse_nodes
 from tokenmill.config.allowed_code import is_among
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, is_private, read_source
+from tokenmill.executors.frozen.read_paths import list_read_paths
 from tokenmill.executors.frozen.scripts import find_main_modules
 from tokenmill.run_folder.graph import select_identifying_options
 from tokenmill.run_folder.jobs.job import Job
@@ -39,10 +40,8 @@ _DOTTED = re.compile(r"[^\W\d]\w*([.:][^\W\d]\w*)+")
 _FILE_NAME = re.compile(r"[\w.-][\w ./-]{0,200}")
 _READS_FILES = re.compile(rb"__file__|__path__|importlib|pkgutil")
 """Matches source that may read files next to itself."""
-_READ_FILE = re.compile(
-    rb"""\bopen\(["']([^"']+)["'](?:\)|, *["']r[bt]?["']|, *encoding)|\bPath\(["']([^"']+)["']\)\.read_"""
-)
-"""Matches source that reads a file by a literal path, as ``open("words.txt")`` does."""
+_SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/", "/etc/")
+"""The folders whose files describe the machine, and so differ from node to node."""
 _COMPUTES_IMPORTS = re.compile(rb"import_module|__import__|pkgutil|import \*")
 """Matches source that may import modules whose names are not in an import statement."""
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
@@ -297,8 +296,7 @@ class UserModules:
             named_files = _named_files(self._files[path], literals) if _READS_FILES.search(source) else []
             data_files = [file for file in named_files if os.path.getsize(file) <= MAX_DATA_BYTES]
             # A path that is relative to the working directory is read in place, so its file needs no copy.
-            read_names = [os.fsdecode(b"".join(groups)) for groups in _READ_FILE.findall(source)]
-            watched_files = {*named_files, *_named_files(self._files[path], read_names)}
+            watched_files = {*named_files, *_list_read_files(self._files[path])}
             self._uncopied_files[path] = sorted(watched_files.difference(data_files))
             self._needs[path] = ([*imports, *_dotted_names(sorted(literals))], data_files)
         return self._needs[path]
@@ -443,6 +441,13 @@ def _named_files(module: SourceFile, texts: Iterable[str]) -> list[str]:
     folders = [folder, *filter(os.path.isdir, (os.path.join(folder, name) for name in names))]
     paths = {os.path.normpath(os.path.join(base, name)) for base in folders for name in names if "." in name}
     return sorted(path for path in paths if os.path.isfile(path) and not _may_be_secret(path, module))
+
+
+def _list_read_files(module: SourceFile) -> list[str]:
+    """Return the data files that a module reads by an absolute path, or relative to the working directory."""
+    texts = filter(os.path.isfile, map(os.path.expanduser, list_read_paths(module.data)))
+    paths = (path for path in map(os.path.abspath, texts) if not path.startswith(_SYSTEM_FOLDERS))
+    return [path for path in paths if not _may_be_secret(path, module)]
 
 
 def _may_be_secret(path: str, module: SourceFile) -> bool:
