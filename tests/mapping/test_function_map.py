@@ -276,6 +276,53 @@ def test_map_refuses_old_results_after_an_edit_of_a_file_whose_path_the_function
 
 
 @pytest.mark.not_quick
+def test_map_refuses_old_results_after_a_new_file_in_a_folder_that_the_function_lists():
+    def count(day):
+        import glob
+
+        sys.path.append("code")
+        __import__("map_listed_module")
+        os.listdir(".")
+        # The function lists its own outputs, and only its second item writes there.
+        if day not in os.listdir("out") and day == "b":
+            Path("out", day).touch()
+        Path(f"days/{day}/{len(os.listdir('out'))}.note").touch()
+        Path(f"done/{day}{len(os.listdir('done'))}").touch()
+        patterns = [glob.glob(f"days/{day}/*.jsonl"), Path("deep").rglob("*.txt"), Path("plain").iterdir()]
+        return sum(len(list(paths)) for paths in patterns)
+
+    for folder in ("days/a", "days/b", "deep/er", "plain", "out", "done", "code"):
+        Path(folder).mkdir(parents=True)
+    Path("code/map_listed_module.py").write_text("import os; ITEMS = os.listdir('days')")
+    assert run_map(count, ["a", "b"]) == [0, 0]
+    for name in ("results.csv", "code/other.py", "days/c", "days/a/notes.txt", "done/mine", "plain/.lock"):
+        Path(name).touch()
+    assert run_map(count, ["a", "b"]) == [0, 0]
+    for name in ("days/b/1.jsonl", "deep/er/1.txt", "plain/1"):
+        Path(name).touch()
+    with pytest.raises(InputChangedError, match=r"'days/b/\*\.jsonl'.*'deep/\*\*/\*\.txt'.*'plain/\*'"):
+        run_map(count, ["a", "b"])
+    Path("plain/.lock").unlink()
+    assert run_map(count, ["a", "b"], use_new_inputs=True) == [2, 3]
+
+
+@pytest.mark.not_quick
+def test_map_follows_a_parquet_file_that_the_function_opens_for_pyarrow():
+    pyarrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+
+    def count(number):
+        with open(f"{number}.parquet", "rb") as file:
+            return len(parquet.read_table(file))
+
+    parquet.write_table(pyarrow.table({"x": [1]}), "1.parquet")
+    assert run_map(count, [1]) == [1]
+    parquet.write_table(pyarrow.table({"x": [1, 2]}), "1.parquet")
+    with pytest.raises(InputChangedError, match=r"'1\.parquet' has changed"):
+        run_map(count, [1])
+
+
+@pytest.mark.not_quick
 def test_map_refuses_old_results_after_an_older_file_was_moved_over_a_named_one(monkeypatch):
     Path("map_moved_file.py").write_text(
         "import pathlib\ndef read(_): return pathlib.Path('../settings.json').read_text()\n"

@@ -8,6 +8,7 @@
     a file that the item has created was deleted                   refused
     the surroundings of the function (``mapping.surroundings``)    refused
     another file that the function has opened for reading          refused
+    the names in another folder that the function has listed       refused
 
 A folder that an item or its command names counts as one file.
 
@@ -31,6 +32,7 @@ from tokenmill.executors.frozen.pickles import hash_bytes
 from tokenmill.mapping.batches import MapConfig, items_url
 from tokenmill.mapping.command import CommandResult, ShellCommand
 from tokenmill.mapping.item_files import Comparison, FileVersion, list_item_paths, split_result
+from tokenmill.mapping.listed_folders import digest_matches, find_listing_time, list_matches
 from tokenmill.mapping.outcomes import list_outcome_files
 from tokenmill.mapping.records import Codec, RecordKind
 from tokenmill.mapping.reuse import MapJob, list_jobs, list_keys, list_trusted_files, read_stored_keys
@@ -115,6 +117,7 @@ def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOpt
     other_changes += record.list_package_changes(call.surroundings, results.job_digests, call.find_packages)
     other_changes += results.list_unwatched_changes()
     other_changes += results.list_opened_changes()
+    other_changes += results.list_listing_changes()
     files = results.compare_files()
     if options.keeps_old:
         if kept := [*other_changes, *files.certain.values(), *files.doubtful.values()]:
@@ -208,6 +211,7 @@ class _Results:
                 self._jobs.append(job)
         self.job_digests = [job.config.digest for job in self._jobs]
         self.find_time = functools.cache(self._find_time)
+        self._find_periods = functools.cache(self._list_periods)
         self._find_change_time = functools.cache(_find_change_time)
 
     def _find_time(self) -> float:
@@ -222,12 +226,16 @@ class _Results:
         paths = list(filter(os.path.exists, call.function.list_shared_words()))
         if not paths:
             return []
-        periods = [(self._find_start_time(job), _find_end_time(job)) for job in self._jobs]
+        periods = self._find_periods()
         works = [
             (self._record.unwatched_data.get(job.config.digest, {}), end)
             for job, (_, end) in zip(self._jobs, periods, strict=True)
         ]
         return [f"{path!r} has changed" for path in list_changed_paths(paths, works, periods, call.run_url)]
+
+    def _list_periods(self) -> list[tuple[float, float]]:
+        """Return the Unix times at which each job with results started and ended."""
+        return [(self._find_start_time(job), _find_end_time(job)) for job in self._jobs]
 
     def _find_start_time(self, job: MapJob) -> float:
         """Return the Unix time of the call that led to a job's first result."""
@@ -240,11 +248,31 @@ class _Results:
 
         They concern all items, since a process may read a file once and keep its content.
         """
-        versions = {version for versions in self.versions.values() for version in versions}
+        versions = {
+            version for versions in self.versions.values() for version in versions if not version.matches
+        }
         written = {version.path for version in versions if version.use != "read"}
         inputs = (version for version in versions if version.is_opened and version.path not in written)
         changed = {version.path for version in inputs if version.compare() in ("changed", "unknown")}
         return [f"the file {path!r} has changed" for path in sorted(changed)]
+
+    def list_listing_changes(self) -> list[str]:
+        """Describe the listings that would now give other names, unless the map itself has changed them."""
+        listings = {version for versions in self.versions.values() for version in versions if version.matches}
+        outputs = {listing.path for listing in listings if listing.use != "read"}
+        digests_by_pattern: dict[str, set[str]] = {}
+        for listing in listings:
+            digests_by_pattern.setdefault(listing.path, set()).add(listing.matches)
+        changes = []
+        for pattern in sorted(digests_by_pattern.keys() - outputs):
+            paths = list_matches(pattern, os.getcwd(), self._call.run_url)
+            # Users delete or empty a folder to free disk space, and some folders exist only on the nodes.
+            if not paths or digests_by_pattern[pattern] == {digest_matches(paths)}:
+                continue
+            changed_at = find_listing_time(paths)
+            if not any(start <= changed_at <= end for start, end in self._find_periods()):
+                changes.append(f"other files now match {pattern!r}")
+        return changes
 
     def _read_old_versions(
         self, index: int, pickled: bytes, confirm_trust: Callable[[], object]

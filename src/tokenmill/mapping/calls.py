@@ -109,7 +109,8 @@ def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) 
         _send(answers, ItemRecord(RecordKind.LOADED))
         for position in positions:
             paths = list_item_paths(function, items[position])
-            files = FileWatch(paths, folders) if paths.own or paths.shared else None
+            with opened.pause():
+                files = FileWatch(paths, folders) if paths.own or paths.shared else None
             record = _call(jobs.enter(name, position), items[position], position, codec)
             # Undo any chdir, so that an item's working folder does not depend on the items before it.
             os.fchdir(working_dir)

@@ -64,6 +64,8 @@ class FileVersion(NamedTuple):
     """For a folder, the ``FilesFingerprint`` of its files."""
     is_opened: bool = False
     """Whether the file is known only because the function has opened it (see ``opened_files``)."""
+    matches: str = ""
+    """For a listing, whose ``path`` is a glob pattern, the digest of its matches (see ``listed_folders``)."""
 
     def with_checksum(self) -> "FileVersion":
         """Return the version with the file's checksum, unless the file is large or has changed since."""
