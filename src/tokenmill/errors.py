@@ -55,6 +55,12 @@ Code that catches an error checks the tag, and does not parse the message.
 
 FOR_ONE_JOB = "; for this job alone: "
 """Separator in a fix, between a command-line flag and the equivalent ``--set`` for a single job."""
+ONE_ENCODING_ADVICE = (
+    "The one encoding that you name applies to every file that is not UTF-8, also to web pages that declare "
+    "none, and garbles files in another encoding. If the files have several encodings, convert them to "
+    "UTF-8, or put the files of each encoding into a folder of their own, and read each folder in its own run"
+)
+"""The last line of a fix that recommends ``--encoding``."""
 
 
 class FixScope(NamedTuple):

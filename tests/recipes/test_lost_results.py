@@ -64,6 +64,18 @@ def test_typed_blocklist_fails_if_one_file_of_rows_has_no_url_but_not_for_single
 
 
 @pytest.mark.not_quick
+def test_error_for_files_in_other_encodings_says_that_one_name_applies_to_all(tmp_path):
+    (tmp_path / "in").mkdir()
+    for number, encoding in enumerate(["utf-8"] * 6 + ["cp1251", "koi8_r"] * 2):
+        (tmp_path / f"in/{number}.txt").write_text("Паромщик перевозит людей через реку.", encoding=encoding)
+    job = {"entry": "tokenmill.data.pipeline.run", "inputs": {"source": "documents"}}
+    recipe = {"name": "own", "inputs": {"documents": f"{tmp_path}/in"}, "jobs": {"read": job}}
+    (tmp_path / "own.yaml").write_text(json.dumps(recipe))
+    with pytest.raises(InputError, match=r"(?s)--encoding NAME.*applies to every file.*several encodings"):
+        tokenmill.run(tmp_path / "own.yaml", tmp_path / "run", executor="local")
+
+
+@pytest.mark.not_quick
 def test_folder_with_many_unreadable_documents_fails_until_the_loss_is_accepted(tmp_path):
     (tmp_path / "in").mkdir()
     for name in (*(f"{n}.txt" for n in range(6)), *(f"{n}.docx" for n in range(4)), "d.png", "e.dwg"):

@@ -12,7 +12,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.config.yaml_values import parse_overrides
-from tokenmill.errors import FOR_ONE_JOB, InputError
+from tokenmill.errors import FOR_ONE_JOB, ONE_ENCODING_ADVICE, InputError
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.operations.funnel import list_configured_blocks
 from tokenmill.operations.language_warnings import refuse_lost_languages
@@ -112,19 +112,21 @@ def _refuse_unreadable_files(job: str, folder: JobFolder) -> None:
     num_files = num_read + unreadable.total()
     max_unreadable = max(int(_MAX_UNREADABLE_SHARE * num_files), min(_MAX_STRAY_FILES, num_files // 2))
     if unreadable.total() > max_unreadable:
-        encoding_fix = ""
+        fix = (
+            "repair the files that the job's logs name, or continue without them: "
+            f"--set jobs.{job}.tolerance.lost_files=true"
+        )
         if "unknown_encoding" in unreadable:
-            encoding_fix = (
-                f"name the encoding of the files that are not UTF-8: --encoding NAME{FOR_ONE_JOB}"
-                f"--set jobs.{job}.config.reader.encoding=NAME; or "
+            fix = (
+                f"if the files that are not UTF-8 share one encoding, name it: --encoding NAME{FOR_ONE_JOB}"
+                f"--set jobs.{job}.config.reader.encoding=NAME; or {fix}\n    {ONE_ENCODING_ADVICE}"
             )
         raise InputError(
             "too many input files that should hold text cannot be read",
             where=f"job {job}",
             expected=f"at most {max_unreadable:,} of {num_files:,} files",
             got=", ".join(f"{count:,} {reason}" for reason, count in unreadable.most_common()),
-            fix=f"{encoding_fix}repair the files that the job's logs name, or continue without them: "
-            f"--set jobs.{job}.tolerance.lost_files=true",
+            fix=fix,
         )
 
 

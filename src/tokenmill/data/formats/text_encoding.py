@@ -12,11 +12,11 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from tokenmill.data.text.stray_bytes import ByteCounts, is_mostly_utf8, names_utf8
-from tokenmill.errors import FOR_ONE_JOB, FormatError
+from tokenmill.errors import FOR_ONE_JOB, ONE_ENCODING_ADVICE, FormatError
 from tokenmill.storage import find_byte_order_mark
 
 HEAD_BYTES = 1 << 16
-ENCODING_ADVICE = "(save it as UTF-8, or name its encoding: --encoding NAME)"
+ENCODING_ADVICE = "(save it as UTF-8, or name its encoding: --encoding NAME, which applies to all such files)"
 """The detail that is logged for a file that is skipped as ``unknown_encoding``."""
 _LINE_END = re.compile(rb"\r?\n|\r(?!\n|$)")
 """Matches a line end. A CR at the end of the bytes does not count, since an LF may follow it."""
@@ -56,7 +56,7 @@ class OtherEncodingError(FormatError):
             where=files,
             expected="UTF-8, a byte order mark, or a named encoding",
             fix=f"save it as UTF-8, or name its encoding, such as --encoding {example}{FOR_ONE_JOB}"
-            f"--set jobs.{job}.config.reader.encoding={example}",
+            f"--set jobs.{job}.config.reader.encoding={example}\n    {ONE_ENCODING_ADVICE}",
         )
 
 
