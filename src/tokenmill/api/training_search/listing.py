@@ -66,7 +66,7 @@ class _Listing:
     """Collects the files of all stages, each file once."""
 
     def __init__(self) -> None:
-        # A shard's key is its URL and its number of later removals, which tells its versions apart.
+        # A shard's key is its URL and its number of later removals, which identifies its version.
         self.files: dict[tuple[str, int], dict[str, Any]] = {}
         self.readings: list[SourceReading] = []
         self.gaps: list[DataGap] = []

@@ -248,7 +248,7 @@ def _load_decoder(job_url: str, sha256: str) -> _Decode:
                 tokenizer = tokenizer_of(saved.url, job_url)
     if tokenizer is None or tokenizer.sha256 != sha256:
         raise InputError("its tokenizer is gone", where=job_url)
-    is_special = np.zeros(tokenizer.vocab_size + 1, bool)  # the last entry stands for all larger ids
+    is_special = np.zeros(tokenizer.vocab_size + 1, bool)  # the last entry is for all larger ids
     is_special[[token_id for token_id, token in tokenizer.added_tokens().items() if token.special]] = True
     decode_ids = tokenizer.decode
 

@@ -24,7 +24,7 @@ class TrainingStage:
     """The steps that one job folder has contributed to a model."""
 
     name: str
-    """The job as ``RUN:JOB``, for people."""
+    """The job as ``RUN:JOB``, for tables and messages."""
     folder: str
     """The job's folder."""
     last_folder: str
@@ -131,7 +131,7 @@ class CleanScore:
 
 @dataclass(frozen=True, kw_only=True)
 class ModelSearch:
-    """What the search of one model's training data has found, and the model's clean scores."""
+    """The result of the search of one model's training data, and the model's clean scores."""
 
     is_searched: bool = False
     """False if none of the model's training data could be searched."""
