@@ -85,7 +85,7 @@ def _last_name(node: ast.expr) -> str:
 class _Texts:
     """Evaluates the expressions of a module that are built from literals alone.
 
-    Scopes are ignored: a name stands for every value that the module gives to it.
+    Scopes are ignored: a variable may have any value that the module assigns to its name.
     """
 
     def __init__(self, nodes: Sequence[ast.AST]) -> None:
