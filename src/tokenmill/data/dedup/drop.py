@@ -73,7 +73,7 @@ def run_filter(config: DuplicateFilterConfig, task: Task) -> None:
     if config.is_checked:
         matches = read_records("matches", pieces, list_key_ranges(documents))
         matches = matches.take(np.argsort(matches.rows[:, 0]))
-        block = DropDuplicates(matches.rows, list(matches.strings[0]))
+        block = DropDuplicates(matches.rows, matches.strings[0])
     else:
         block = DropDuplicates(rows_of_files("clusters", 3, pieces, documents))
     run_blocks(task, [block], reader=config.reader, writer=config.writer, selects_rows=True)

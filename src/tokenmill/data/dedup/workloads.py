@@ -166,7 +166,7 @@ def ngrams(over: str) -> Workload:
 
 def matches(over: str, earlier: str) -> Workload:
     """Workload of comparing the members of clusters."""
-    cost = InputCost(seconds_per_gb=15.0, memory_per_byte=3.0)
+    cost = InputCost(seconds_per_gb=15.0, memory_per_byte=6.0)
     base = _in_memory(over, "matches", (cost.seconds_per_gb, cost.memory_per_byte, 0.05))
     return replace(base, other_inputs={earlier: cost})
 

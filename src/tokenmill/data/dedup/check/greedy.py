@@ -179,7 +179,7 @@ def _read_bucket(slots: Hashes, bucket: np.uint64, documents: Offsets) -> int:
         if slots[slot] >> _HALF == np.uint32(bucket):
             documents[count] = np.int64(np.uint32(slots[slot])) - 1
             count += 1
-        slot = slot + 1 if slot + 1 < len(slots) else 0
+        slot = slot + 1 if slot + 1 < len(slots) else np.int64(0)
     return count
 
 
@@ -190,5 +190,5 @@ def _insert(slots: Hashes, buckets: Hashes, document: int) -> None:
         if bucket:
             slot = np.int64(bucket >> np.uint64(1)) % len(slots)
             while slots[slot]:
-                slot = slot + 1 if slot + 1 < len(slots) else 0
+                slot = slot + 1 if slot + 1 < len(slots) else np.int64(0)
             slots[slot] = bucket << _HALF | np.uint64(document + 1)

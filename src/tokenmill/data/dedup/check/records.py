@@ -9,7 +9,7 @@ last integers of a row are the offsets at which each of its strings starts and e
 """
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -120,13 +120,18 @@ def read_records(kind: str, pieces: Sequence[Piece], spans: Sequence[tuple[int, 
     columns = [np.empty(column_sizes.sum(), np.uint8) for column_sizes in sizes]
     unfilled = list(columns)
     for url, column_ranges in ranges:
-        with storage.open_input(url) as file:
-            for index, (start, end) in enumerate(column_ranges):
-                file.seek(start)
-                data = file.read(end - start)
-                if len(data) != end - start:
-                    raise FormatError("a deduplication file is truncated", where=url, expected=f"{end} bytes")
-                unfilled[index][: len(data)] = np.frombuffer(data, np.uint8)
-                unfilled[index] = unfilled[index][len(data) :]
+        for index, data in enumerate(_read_ranges(url, column_ranges)):
+            unfilled[index][: len(data)] = data
+            unfilled[index] = unfilled[index][len(data) :]
     strings = list(map(PackedTexts, columns, sizes.cumsum(axis=1)))
     return Records(table[:, :num_integers], strings)
+
+
+def _read_ranges(url: str, ranges: Sequence[Sequence[int]]) -> Iterator[Bytes]:
+    with storage.open_input(url) as file:
+        for start, end in ranges:
+            file.seek(start)
+            data = file.read(end - start)
+            if len(data) != end - start:
+                raise FormatError("a deduplication file is truncated", where=url, expected=f"{end} bytes")
+            yield np.frombuffer(data, np.uint8)
