@@ -73,11 +73,10 @@ def inherit_cleaning(draft: RecipeDraft) -> RecipeDraft:
         for step in filter(earlier.has_step, CLEANING_STEPS):
             if own_run and _has_begun_without(own_run, earlier, step):
                 continue
-            if not _offers(draft, step):
-                # One who names only the signatures asks for a comparison, and not for the same corpus.
-                if output is None and not _has_typed_blocks(draft):
-                    raise _explain_missing_step(draft, earlier, step)
-            elif step != "decontaminate":
+            # A command that names only the signatures asks for a comparison, and not for the same corpus.
+            if not _offers(draft, step) and output is None and not _has_typed_blocks(draft):
+                raise _explain_missing_step(draft, earlier, step)
+            if step != "decontaminate":
                 draft = _with_block(draft, earlier, step)
             elif _SETS in draft.inputs and not given_sets:
                 draft = _with_evaluation_sets(draft, earlier)
