@@ -232,12 +232,20 @@ def _read_pieces(
                 max_rows = 1 if config.max_piece_records else max_documents
                 source = make_context(piece=piece, account=account, config=config, max_column_rows=max_rows)
                 batches = cut_batches(add_partition_columns(read(file, source), source), max_rows)
-                if source.form == "documents" and config.text_key:  # otherwise the metadata is the row itself
-                    batches = add_sources(batches, piece.source_name)
+                batches = _with_sources(batches, source)
                 batches = itertools.islice(batches, config.max_piece_records or None)
                 yield from progress.follow(batches, planned_piece, file, len) if progress else batches
     if progress:
         progress.finish()
+
+
+def _with_sources(
+    batches: Iterator[Sequence[Document]], context: ReadContext
+) -> Iterator[Sequence[Document]]:
+    """Give the documents their source, unless their metadata is a whole row, which must stay as it is."""
+    if context.form != "documents" or not context.config.text_key:
+        return batches
+    return add_sources(batches, context.piece.source_name)
 
 
 def _is_forbidden(piece: Piece) -> bool:

@@ -321,23 +321,34 @@ class _TokenShards:
 
     def write(self, batches: Iterator[Sequence[Document]]) -> None:
         """Encode the batches, and write them into new shards."""
-        config = self._config
         with contextlib.ExitStack() as stack:
-            outputs = {} if config.by_source else {"": self._open(stack, "")}
+            outputs = {} if self._config.by_source else {"": self._open(stack, "")}
             for batch, encoded, heldout in self._encode(self._counts.count_read(batches)):
-                mask = label_mask(batch, encoded, config, self._tokenizer) if config.loss_spans_key else None
-                lengths = encoded.count_ids()
-                for source, is_own in _mark_sources(batch):
-                    self._counts.add("kept", source, int(np.count_nonzero(lengths[is_own])))
-                    self._counts.add("kept_tokens", source, int(lengths[is_own].sum()))
-                    folder = _name_folder(source) if config.by_source else ""
-                    if folder not in outputs:
-                        system.allow_open_files(_SPARE_OPEN_FILES + 2 * len(outputs))
-                        outputs[folder] = self._open(stack, folder)
-                    _add_chosen(outputs[folder]["train"], batch, encoded, mask, is_own & ~heldout)
-                    _add_chosen(outputs[folder]["heldout"], batch, encoded, mask, is_own & heldout)
+                self._add(stack, outputs, batch, encoded, heldout)
             for output_by_port in outputs.values():
                 self._close(output_by_port)
+
+    def _add(
+        self,
+        stack: contextlib.ExitStack,
+        outputs: dict[str, dict[str, ShardOutput]],
+        batch: Sequence[Document],
+        encoded: Encoded,
+        heldout: NDArray[np.bool_],
+    ) -> None:
+        """Count a batch and add it to ``outputs``, which has the open shards by folder and port."""
+        config = self._config
+        mask = label_mask(batch, encoded, config, self._tokenizer) if config.loss_spans_key else None
+        lengths = encoded.count_ids()
+        for source, is_own in _mark_sources(batch):
+            self._counts.add("kept", source, int(np.count_nonzero(lengths[is_own])))
+            self._counts.add("kept_tokens", source, int(lengths[is_own].sum()))
+            folder = _name_folder(source) if config.by_source else ""
+            if folder not in outputs:
+                system.allow_open_files(_SPARE_OPEN_FILES + 2 * len(outputs))
+                outputs[folder] = self._open(stack, folder)
+            _add_chosen(outputs[folder]["train"], batch, encoded, mask, is_own & ~heldout)
+            _add_chosen(outputs[folder]["heldout"], batch, encoded, mask, is_own & heldout)
 
     def finish(self) -> None:
         """Report the counts of each source."""
