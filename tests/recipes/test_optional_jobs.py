@@ -41,7 +41,7 @@ def load_text(jobs, *overrides):
         ({"where": "score >= 3"}, {"where"}),
         ({"remove-pii": "true"}, {"pii"}),
         ({"remove-pii": "false"}, set()),
-        ({"evaluation-sets": "exam.jsonl"}, {"items", "decontaminate"}),
+        ({"evaluation-sets": "exam.jsonl"}, {"items", "decontaminate_counts", "decontaminate"}),
         ({"vocab-size": "500"}, {"tokenizer", "tokens"}),
         ({"tokenizer": "tokenizer.json"}, {"tokenizer", "tokens"}),
     ],
@@ -74,6 +74,7 @@ def test_each_job_reads_documents_from_last_enabled_job_before_it():
         "dedup_ngrams": "where.documents",
         "dedup": "where.documents",
         "pii": "dedup.documents",
+        "decontaminate_counts": "pii.documents",
         "decontaminate": "pii.documents",
         "tokenizer": "decontaminate.documents",
         "tokens": "decontaminate.documents",
@@ -82,12 +83,11 @@ def test_each_job_reads_documents_from_last_enabled_job_before_it():
 
 def test_optional_jobs_of_documents_recipe_match_those_of_web_recipe():
     ours = load_documents(ALL_STEPS)
-    web = {job.name: job for job in recipes.load_recipe("web", need_inputs=False).jobs}
+    web_jobs = recipes.load_recipe("web", ["inputs.evaluation_sets=exam.jsonl"], need_inputs=False).jobs
+    web = {job.name: job for job in web_jobs}
     web["pii"] = web["clean"]
-    own_options = {"items": {"split_by_script": True}}
     for name in ("pii", "items", "decontaminate", "tokenizer", "tokens"):
-        expected = {**web[name].config, **own_options.get(name, {})}
-        assert (ours[name].entry, ours[name].config) == (web[name].entry, expected)
+        assert (ours[name].entry, ours[name].config) == (web[name].entry, web[name].config)
 
 
 def test_output_format_flag_applies_to_last_job_that_writes_documents():
@@ -124,7 +124,7 @@ def test_pii_flag_is_refused_with_hint_to_use_remove_pii():
 
 def test_job_with_extends_merges_its_keys_into_the_extended_job():
     jobs = load_text("  index: {extends: web.items, inputs: {items: exam}, config: {max_items: 3}}")
-    assert jobs["index"].config["ngram_words"] == 12
+    assert jobs["index"].entry.endswith("run_index")
     assert jobs["index"].config["max_items"] == 3
     assert jobs["index"].sharding.mode == "whole"
 

@@ -177,8 +177,11 @@ def build_peer(rows: Sequence[Record], benchmark: Benchmark) -> Judge:
     """Return a judge that runs datatrove's filter."""
     from datatrove.data import Document
     from datatrove.pipeline.decont import NGramsDecontConfig, NGramsDecontFilter, NGramsDecontIndexer
+    from datatrove.utils.hashing import HashConfig
 
-    block = NGramsDecontFilter("unused", config=NGramsDecontConfig(find_query_ngrams=True))
+    # Its default hash fails with newer releases of xxhash.
+    config = NGramsDecontConfig(find_query_ngrams=True, hash_config=HashConfig(hash_fc="sha1"))
+    block = NGramsDecontFilter("unused", config=config)
     # The indexer's constructor needs lighteval. Its hashing needs only attributes that the filter has too.
     block._index_hashes = {
         value: "test"

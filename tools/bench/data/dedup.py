@@ -145,7 +145,7 @@ def bloom(path: str, num_bytes: int, folder: str) -> dict[str, float]:
 def index_of(folder: Path, items: Path) -> list[Path]:
     """An n-gram index of some items."""
     done = new_task(folder / "index", items=[items])
-    run_index(NgramIndexConfig(), done)
+    run_index(NgramIndexConfig(ngram_words=12), done)  # the peer's rule
     return port(done, "index")
 
 

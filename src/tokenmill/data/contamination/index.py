@@ -67,7 +67,7 @@ _MIN_SEED_SHARE = 0.08
 
 @dataclass(frozen=True, kw_only=True)
 class IndexedItem:
-    """What an index records of an item, to name it."""
+    """The names and the beginning of an item, as an index records them."""
 
     task: str
     """Name of the evaluation set."""

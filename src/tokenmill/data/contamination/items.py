@@ -1,4 +1,4 @@
-"""Tell the question, the answers and the id of an evaluation item from the columns of its row.
+"""Find the question, the answers and the id of an evaluation item among the columns of its row.
 
 >>> row = {"task_id": "Sums/3", "Question": "What is 2 + 2?", "Best Answer": 4, "Category": "sums"}
 >>> item_of(row, task="exam", number=1)

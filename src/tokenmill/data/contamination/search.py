@@ -31,7 +31,7 @@ _MIN_COVERED_SIZE = 10
 """A long part of which less is covered, because the rest is a template, counts as a short one."""
 _MIN_INSTRUCTION_WORDS = 5
 _MAX_GAP_WORDS = 50
-"""How far from a question its answer or passage may be."""
+"""The largest distance between a question and its answer or passage."""
 _MIN_SIZE_FOR_GAP = 6
 _MAX_LABEL_WORDS = 3
 """A question below ``_MIN_SIZE_FOR_GAP`` may be only a label such as "Answer:" away from its answer."""
@@ -51,7 +51,7 @@ class Match:
     score: float
     """The covered share of the weight of the item's best part, such as its question."""
     spans: tuple[tuple[int, int], ...]
-    """Where the text holds parts of the item, as ascending ranges of characters."""
+    """The ascending ranges of characters in which the text holds parts of the item."""
 
 
 @dataclass(frozen=True)
@@ -168,7 +168,8 @@ def _find_neighbours(index: ItemIndex, words: Words, copy: _Copy, covered_size: 
         after = range(copy.end, copy.end + reach)
         expected = after if role == QUESTION else before
         min_score = min(other["min_score"], _MIN_SCORE_BESIDE_PASSAGE if role == PASSAGE else 1)
-        for window in (after, before) if is_loose else (expected,):
+        windows = (after, before) if is_loose else (expected,)
+        for window in windows:
             neighbour = _align_part(index, number, words, window, (-(length // 4), reach - length * 3 // 4))
             if neighbour.score >= min_score:
                 yield neighbour

@@ -47,12 +47,12 @@ class Words(NamedTuple):
 def split_words(text: str) -> Words:
     """Return the words of a text."""
     letters = letters_of(text)
-    kinds = _KINDS.take(letters)
-    if not kinds.all():
-        for code in np.unique(letters[kinds == _UNSEEN]).tolist():
+    hashes, kinds, spans, has_unseen = _split(letters, _KINDS, _HASH_STEPS)
+    if has_unseen:
+        for code in np.unique(letters[_KINDS[letters] == _UNSEEN]).tolist():
             _add_character(chr(code))
-        kinds = _KINDS.take(letters)
-    return Words(*_split(letters, kinds, _HASH_STEPS))
+        return split_words(text)
+    return Words(hashes, kinds, spans)
 
 
 def _add_character(character: str) -> None:
@@ -93,20 +93,24 @@ def _classify(character: str, category: str, spelling: str) -> int:
 
 
 @compiled
-def _split(letters: npt.NDArray[np.uint32], kinds: Kinds, steps: Hashes) -> tuple[Hashes, Kinds, Offsets]:
-    """Return the fields of ``Words`` for a text's code points and their kinds."""
+def _split(
+    letters: npt.NDArray[np.uint32], kinds: Kinds, steps: Hashes
+) -> tuple[Hashes, Kinds, Offsets, bool]:
+    """Return the fields of ``Words`` for a text's code points, and whether the tables lack one of them."""
     hashes = np.empty(len(letters), np.uint64)
     word_kinds = np.empty(len(letters), np.uint8)
     spans = np.empty((len(letters), 2), np.int64)
+    has_unseen = False
     word = -1
     previous = _SPACE
     for pos in range(len(letters)):
-        kind = int(kinds[pos])
+        kind = int(kinds[letters[pos]])
+        has_unseen |= kind == _UNSEEN
         if kind == _HYPHEN:  # a minus sign, unless it follows a word of several letters
             follows_word = previous == LETTER and pos - spans[word, 0] > 1
             kind = _PUNCTUATION if follows_word else OPERATOR
         elif kind == _BRACKET:  # punctuation, unless it stands alone
-            is_alone = previous == _SPACE and (pos + 1 == len(letters) or kinds[pos + 1] == _SPACE)
+            is_alone = previous == _SPACE and (pos + 1 == len(letters) or kinds[letters[pos + 1]] == _SPACE)
             kind = OPERATOR if is_alone else _PUNCTUATION
         if kind != _MARK:  # a mark continues whatever is before it
             current = LETTER if kind == CAPITAL else kind
@@ -119,4 +123,4 @@ def _split(letters: npt.NDArray[np.uint32], kinds: Kinds, steps: Hashes) -> tupl
         if previous >= LETTER:
             hashes[word] = hashes[word] * steps[letters[pos], 0] + steps[letters[pos], 1]
             spans[word, 1] = pos + 1
-    return hashes[: word + 1], word_kinds[: word + 1], spans[: word + 1]
+    return hashes[: word + 1], word_kinds[: word + 1], spans[: word + 1], has_unseen
