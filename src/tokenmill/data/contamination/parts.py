@@ -222,7 +222,8 @@ def _choose_searched_parts(table: npt.NDArray[np.void], is_common: Flags) -> Non
     def find_largest_in_item(values: Floats) -> Floats:
         largest = np.zeros(table["item"].max(initial=0) + 1)
         np.maximum.at(largest, table["item"], values)
-        return largest[table["item"]]
+        by_part: Floats = largest[table["item"]]
+        return by_part
 
     size = table["size"]
     is_question = table["role"] == QUESTION
