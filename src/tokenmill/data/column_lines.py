@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import numpy as np
 import orjson
 
-from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled_inline, compiled_inner, compiled_lean
 from tokenmill.base.jit.arrays import append_to
 from tokenmill.data.document import add_origin, build_origin
 from tokenmill.data.document_columns import DocumentColumns
@@ -98,7 +98,7 @@ def _append_value(values: Bytes, value_ends: Offsets, index: int, output: Bytes,
     return append_to(output, size, values[line_start + 1 : value_ends[index] - 1])
 
 
-@compiled_lean
+@compiled_inner
 def _append_escaped(text: Bytes, output: Bytes, size: int) -> int:
     for index in range(len(text)):
         byte = text[index]

@@ -1,5 +1,6 @@
 """Tests of the kernel decorators, including lean kernels, which run without reference counting."""
 
+import ast
 import importlib
 import typing
 from pathlib import Path
@@ -19,7 +20,7 @@ FOLDER = Path(tokenmill.data.__file__).parent
 
 
 def modules() -> list[ModuleType]:
-    files = [path for path in sorted(FOLDER.rglob("*.py")) if "@compiled_lean\n" in path.read_text()]
+    files = [path for path in sorted(FOLDER.rglob("*.py")) if "@compiled_" in path.read_text()]
     names = [path.relative_to(FOLDER).with_suffix("").parts for path in files]
     return [importlib.import_module(".".join(("tokenmill.data", *parts))) for parts in names]
 
@@ -48,6 +49,22 @@ def test_kernels_without_refcounting_return_no_arrays_and_call_only_their_own_ki
             called = [known[item] for item in kernel.py_func.__code__.co_names if item in known]
             assert all(map(is_lean, called)), name
     assert seen > 50
+
+
+def test_only_kernels_call_a_kernel_that_has_no_entry_point_for_python() -> None:
+    seen = 0
+    for path in sorted(FOLDER.rglob("*.py")):
+        text = path.read_text()
+        if "compiled" not in text and "kernel" not in text:
+            continue
+        parts = [part for part in path.relative_to(FOLDER).with_suffix("").parts if part != "__init__"]
+        kernels = kernels_of(importlib.import_module(".".join(("tokenmill.data", *parts))))
+        inner = {name for name, kernel in kernels.items() if kernel.targetoptions.get("no_cpython_wrapper")}
+        seen += len(inner)
+        python = [node for node in ast.parse(text).body if getattr(node, "name", "") not in kernels]
+        used = {node.id for top in python for node in ast.walk(top) if isinstance(node, ast.Name)}
+        assert not inner & used, path
+    assert seen > 100
 
 
 def test_arrays_in_helper_detects_arrays_in_a_kernel_return_annotation() -> None:

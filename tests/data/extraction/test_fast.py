@@ -6,6 +6,7 @@ import pytest
 from fast_pages import FIRST, MENU, SECOND, STORIES, THIRD, around, blocks_of, page
 from resiliparse.parse.html import HTMLTree
 
+from tokenmill.base.jit import compiled
 from tokenmill.data.extraction.fast.context import NUM_ALL_FEATURES
 from tokenmill.data.extraction.fast.markup import word_groups
 from tokenmill.data.extraction.fast.names import GROUPS, names
@@ -101,6 +102,11 @@ def test_html_scanner_ends_a_link_closed_inside_a_block_at_its_closing_tag():
 
 
 @pytest.mark.not_quick
+@compiled
+def call_word_groups(data, start, end, known_names):
+    return word_groups(data, start, end, known_names)
+
+
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -112,7 +118,7 @@ def test_html_scanner_ends_a_link_closed_inside_a_block_at_its_closing_tag():
     ],
 )
 def test_words_in_html_class_names_map_to_their_feature_groups(text, expected):
-    bits = word_groups(np.frombuffer(text.encode(), np.uint8), 0, len(text), names())
+    bits = call_word_groups(np.frombuffer(text.encode(), np.uint8), 0, len(text), names())
     assert {name for bit, name in enumerate(GROUPS) if bits >> bit & 1} == expected
 
 

@@ -66,12 +66,20 @@ def compiled_lean(function: Function) -> Function:
     return _compiled(function, _nrt=False)
 
 
+def compiled_inner(function: Function) -> Function:
+    """Compile like ``compiled_lean`` a function that only kernels call. Python must not call it.
+
+    An entry point for Python is another copy of the function to optimise, and a third of the time to compile.
+    """
+    return _compiled(function, _nrt=False, no_cpython_wrapper=True)
+
+
 def compiled_inline(function: Function) -> Function:
-    """Compile like ``compiled_lean``, and inline the function into its callers.
+    """Compile like ``compiled_inner``, and inline the function into its callers.
 
     That saves the cost of a call, which passes seven machine words for each array.
     """
-    return _compiled(function, _nrt=False, forceinline=True)
+    return _compiled(function, _nrt=False, no_cpython_wrapper=True, forceinline=True)
 
 
 def compiled_numeric(function: Function) -> Function:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inline, compiled_inner, compiled_lean
 from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.words.hashes import ONE
 
@@ -180,7 +180,7 @@ def read_entries(file: Bytes, start: int, starts: Longs, lengths: Ints, counts: 
     return pos
 
 
-@compiled_lean
+@compiled_inner
 def _mix(mixed: np.uint64, letter: int) -> np.uint64:
     """A step of FNV-1a with 32 bits, the byte taken as signed as fastText does."""
     byte = np.uint64(letter)
@@ -224,7 +224,7 @@ def fill_kept(keys: Ints, places: Ints, kept: Longs, bits: Bytes) -> None:
         bits[keys[index] >> 3] |= np.uint8(1 << (keys[index] & 7))
 
 
-@compiled_lean
+@compiled_inner
 def _bytes_equal(left: Bytes, left_start: int, right: Bytes, right_start: int, length: int) -> bool:
     pos = 0
     while pos < length and left[left_start + pos] == right[right_start + pos]:
@@ -276,7 +276,7 @@ def _rows_of_buckets(words: Dictionary, shape: Shape, row_ids: Longs, start: int
     return kept_end
 
 
-@compiled_lean
+@compiled_inner
 def _remainder(number: int, divisor: int, inverse: float) -> int:
     """Return ``number % divisor`` for a number below 2 ** 32, given ``inverse = 1 / divisor``.
 
@@ -319,7 +319,7 @@ def scaled_row(rows: FastTextMatrix, row: int, dim: int) -> Longs:
     return scaled
 
 
-@compiled_lean
+@compiled_inner
 def _letter_buckets(chunk: Bytes, shape: Shape, row_ids: Longs, count: int) -> int:
     """Append the buckets of a chunk's character n-grams to ``row_ids``, and return the new count.
 
@@ -407,7 +407,7 @@ def add_known(text: Bytes, slots: Ints, records: Ints, known: Hashes, run: ScanS
     return ended
 
 
-@compiled_lean
+@compiled_inner
 def _next_batch(text: Bytes, run: ScanState) -> tuple[bool, int]:
     """Find the next batch of chunks, and return whether the text has ended and the batch's size."""
     _, state, keys, hashes, starts, ends, _ = run
@@ -443,12 +443,12 @@ def _next_batch(text: Bytes, run: ScanState) -> tuple[bool, int]:
     return ended, num_chunks
 
 
-@compiled_lean
+@compiled_inner
 def _is_blank(letter: int) -> bool:
     return letter == 32 or 9 <= letter <= 13 or letter == 0
 
 
-@compiled_lean
+@compiled_inner
 def _cache_lookup(key: np.uint64, slots: Ints, known: Hashes) -> tuple[int, int]:
     """Return the index of a chunk's record in the cache, and its slot.
 
@@ -481,7 +481,7 @@ def _cache_sum(key: np.uint64, slot: int, count: int, cache: ChunkCache, row_sum
         records[index, HEAD + column] = np.int32(np.rint(row_sum[column] * SCALE))
 
 
-@compiled_lean
+@compiled_inner
 def _add_sum(records: Ints, index: int, total: Longs) -> None:
     for column in range(len(total)):
         total[column] += records[index, HEAD + column]
@@ -521,7 +521,7 @@ def add_unknown(
             total[column] += np.int64(np.rint(row_sum[column] * SCALE))
 
 
-@compiled_lean
+@compiled_inner
 def _chain_buckets(value: int, chains: Hashes, known: int, num_buckets: int, row_ids: Longs) -> None:
     """Extend the ``known`` word n-grams by one chunk, and write the bucket of each longer n-gram."""
     # fastText sign-extends the 32-bit hash to 64 bits.

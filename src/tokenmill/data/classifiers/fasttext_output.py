@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner
 from tokenmill.data.classifiers.fasttext_kernel import Doubles, Floats, Ints
 
 _EPSILON = 1e-5  # fastText adds it before every logarithm
@@ -26,7 +26,7 @@ class FastTextOutput(NamedTuple):
     """[2 L - 1]: the right child of each node."""
 
 
-@compiled_lean
+@compiled_inner
 def _dot(rows: Floats, row: int, mean: Doubles) -> float:
     total = 0.0
     for column in range(len(mean)):

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner
 from tokenmill.data.dedup.signatures import Ids
 from tokenmill.run_folder.task.world import TaskWorld
 
@@ -83,7 +83,7 @@ def attach(parents: Parents, first: int, pairs: Pairs) -> Pairs:
     return left_over[:count].copy()
 
 
-@compiled_lean
+@compiled_inner
 def _find(parents: Parents, first: int, document: np.int64) -> tuple[np.int64, np.int64]:
     """Follow a document's parents to a root, or to the first document below ``first``.
 

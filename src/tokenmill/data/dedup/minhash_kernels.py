@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inline, compiled_inner, compiled_lean
 from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.dedup.compared import num_unspaced
 from tokenmill.data.dedup.signatures import Rows
@@ -80,7 +80,7 @@ def sign_texts(
         start = ends[index]
 
 
-@compiled_lean
+@compiled_inner
 def _lower_by_words(
     minima: Hashes | Hashes32,
     words: Hashes,
@@ -157,7 +157,7 @@ def band_hashes(minima: Hashes | Hashes32, num_bands: int) -> Hashes:
     return hashes
 
 
-@compiled_lean
+@compiled_inner
 def write_bands(minima: Hashes | Hashes32, hashes: Hashes) -> None:
     """Write the result of ``band_hashes`` into ``hashes``."""
     rows_per_band = len(minima) // len(hashes)

@@ -14,7 +14,7 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner
 from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.words import PUNCTUATION, SENTENCE_END, Words, languages, lexicon
 from tokenmill.data.words.characters import character_tables
@@ -123,7 +123,7 @@ _ROLES[[0xC2, *range(0xD6, 0x100)]] = _AMBIGUOUS
 _ROLES[[*range(0x09, 0x0E), *range(0x1C, 0x21)]] = _BLANK
 
 
-@compiled_lean
+@compiled_inner
 def _role_of(data: Bytes, offset: Integer) -> int:
     """Classify the character at an ambiguous byte as white space, a possible terminator, or other."""
     byte = data[offset]
@@ -220,7 +220,7 @@ def begins_of(data: Bytes, spans: Places, chunks: Places, letters: Places) -> Pl
     return begins
 
 
-@compiled_lean
+@compiled_inner
 def _skip_characters(data: Bytes, offset: Integer, letters: Integer) -> Integer:
     """Return the byte offset that is ``letters`` UTF-8 characters after ``offset``."""
     for _ in range(letters):

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner
 from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.dedup.components import Parents, answer, send
 from tokenmill.data.dedup.signatures import Ids, Rows
@@ -183,7 +183,7 @@ def merge(labels: Ids, rows: Rows, best: Rows, state: Ids, earlier: Marks) -> No
             state[cluster, 0] = row[3]
 
 
-@compiled_lean
+@compiled_inner
 def _is_less(left: Rows, right: Rows) -> bool:
     for column in range(3):
         if left[column] != right[column]:

@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import NO_BREAK_SPACES, Plain, bytes_of, plain_of
@@ -284,7 +284,7 @@ def line_faults(data: Bytes, rules: C4Rules) -> Bytes:
     return faults[:count]
 
 
-@compiled_lean
+@compiled_inner
 def _judge_line(
     data: Bytes, first: int, last: int, rules: C4Rules, kept: Bytes, size: int
 ) -> tuple[int, int]:
@@ -301,7 +301,7 @@ def _judge_line(
     ), copy_end
 
 
-@compiled_lean
+@compiled_inner
 def _word_fault(data: Bytes, first: int, last: int, blanks: Bytes, max_length: int, min_words: int) -> int:
     """Check a line's word lengths and word count, and return LONG_WORD, FEW_WORDS or 0."""
     words = length = longest = 0
@@ -323,7 +323,7 @@ def _word_fault(data: Bytes, first: int, last: int, blanks: Bytes, max_length: i
     return FEW_WORDS if words < min_words else 0
 
 
-@compiled_lean
+@compiled_inner
 def _copy_line(data: Bytes, first: int, last: int, citations: int, kept: Bytes, size: int) -> int:
     """Append a line to ``kept``, optionally without its citation marks, and return the new size."""
     pos = first
@@ -340,7 +340,7 @@ def _copy_line(data: Bytes, first: int, last: int, citations: int, kept: Bytes, 
     return size
 
 
-@compiled_lean
+@compiled_inner
 def _citation_length(data: Bytes, pos: int, last: int) -> int:
     """Return the length in bytes of the citation mark at ``pos``, or 0 if there is none.
 
@@ -364,7 +364,7 @@ def _citation_length(data: Bytes, pos: int, last: int) -> int:
     return 0
 
 
-@compiled_lean
+@compiled_inner
 def _end_fault(kept: Bytes, first: int, last: int, wanted: int) -> int:
     """Return NO_END if the rule is ``wanted`` and the line has no terminal punctuation, or else 0.
 
@@ -380,7 +380,7 @@ def _end_fault(kept: Bytes, first: int, last: int, wanted: int) -> int:
     return NO_END if dots == 3 else 0
 
 
-@compiled_lean
+@compiled_inner
 def _phrase_fault(kept: Bytes, first: int, last: int, rules: C4Rules) -> int:
     """Return the lowest fault code of the forbidden phrases in a line, or 0 if it has none."""
     fault = 8  # above every fault code
@@ -410,7 +410,7 @@ def _phrase_fault(kept: Bytes, first: int, last: int, rules: C4Rules) -> int:
     return fault if fault < 8 else 0
 
 
-@compiled_lean
+@compiled_inner
 def _lower(byte: int) -> int:
     return byte | 0x20 if 0x41 <= byte <= 0x5A else byte
 

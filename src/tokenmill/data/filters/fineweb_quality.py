@@ -9,7 +9,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
@@ -122,7 +122,7 @@ def count_lines(
     return lines, punctuated, short, newlines, characters + newlines, repeated
 
 
-@compiled_lean
+@compiled_inner
 def ends_in(data: Bytes, start: int, end: int, stops: Bytes, ends: npt.NDArray[np.int64]) -> bool:
     """Return whether ``data[start:end]`` ends in one of the punctuation marks in ``stops``."""
     mark_start = 0

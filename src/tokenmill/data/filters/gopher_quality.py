@@ -9,7 +9,7 @@ from typing import Literal
 
 import numpy as np
 
-from tokenmill.base.jit import compiled_lean
+from tokenmill.base.jit import compiled_inner, compiled_lean
 from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import dclm_rules
@@ -199,7 +199,7 @@ def count_marks(data: Bytes, kinds: Bytes) -> tuple[int, int, int, int, int]:
     return hashes, ellipses, lines + open_line, bullet_lines, ellipsis_lines + ends_in_ellipsis
 
 
-@compiled_lean
+@compiled_inner
 def mark_at(data: Bytes, place: int) -> int:
     """Return BULLET for "-" or "•" at an offset, ELLIPSIS for "…", and 0 for any other character."""
     byte = data[place]

@@ -10,7 +10,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner, compiled_lean
 from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import dclm_rules
@@ -170,7 +170,7 @@ def count_repeated(data: Bytes, start: int, end: int, newlines: int) -> tuple[in
     return pieces, repeated, characters
 
 
-@compiled_lean
+@compiled_inner
 def row_of_newlines(data: Bytes, place: int, end: int) -> int:
     """Return the number of consecutive newlines at an offset."""
     last = place

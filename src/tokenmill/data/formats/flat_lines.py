@@ -10,7 +10,7 @@ faults.
 import numpy as np
 import orjson
 
-from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled_inline, compiled_inner, compiled_lean
 from tokenmill.base.jit.arrays import append_to
 from tokenmill.data.formats.big_integers import may_have_big_integer
 from tokenmill.data.formats.packed_lines import PackedLines
@@ -167,7 +167,7 @@ def _copy_value(line: Bytes, start: int, cells: Bytes, size: int) -> tuple[int, 
     return end, size + 1
 
 
-@compiled_lean
+@compiled_inner
 def _unescape(data: Bytes, pos: int, texts: Bytes, size: int) -> tuple[int, int]:
     """Append the content of a JSON string to ``texts``. Return the offset after it, and the new size."""
     if data[pos] != _QUOTE:
@@ -219,7 +219,7 @@ def needs_escape(byte: int) -> bool:
     return (byte < 0x20) | (byte == _QUOTE) | (byte == _BACKSLASH)
 
 
-@compiled_lean
+@compiled_inner
 def _read_code_point(data: Bytes, pos: int) -> tuple[int, int]:
     """Return the code point of an escape or a surrogate pair, negative if invalid, and its end offset."""
     code = _read_code_unit(data, pos)

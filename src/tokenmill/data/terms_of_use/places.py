@@ -7,7 +7,7 @@ out whole blocks of the page, and the positions that pass are then compared with
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inline, compiled_inner, compiled_lean
 
 _Bytes = npt.NDArray[np.uint8]
 _STRIDE = 256
@@ -56,7 +56,7 @@ def _may_begin_candidate(page: _Bytes, position: int) -> bool:
     return bool(is_word | ((byte == _TAG_OPEN) & (second == _M)))
 
 
-@compiled_lean
+@compiled_inner
 def _block_may_have_candidate(page: _Bytes, start: int) -> bool:
     """Return whether the cheap test passes anywhere in the block that begins at ``start``."""
     found = False
@@ -65,7 +65,7 @@ def _block_may_have_candidate(page: _Bytes, start: int) -> bool:
     return found
 
 
-@compiled_lean
+@compiled_inner
 def _is_candidate(page: _Bytes, position: int) -> bool:
     """Return whether a relevant ``<m…`` tag or a licence word is at a position that passed the cheap test."""
     if page[position] == _TAG_OPEN:
@@ -74,7 +74,7 @@ def _is_candidate(page: _Bytes, position: int) -> bool:
     return is_license or _has_word_at(page, position - _BEFORE_VEC, _PUBLIC_DOMAIN, np.uint8(0))
 
 
-@compiled_lean
+@compiled_inner
 def _has_word_at(page: _Bytes, position: int, word: _Bytes, case_bit: np.uint8) -> bool:
     """Return whether ``word`` is at a position. A ``case_bit`` of 0x20 ignores case, and 0 does not."""
     if position < 0 or position + len(word) > len(page):

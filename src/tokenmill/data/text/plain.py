@@ -16,7 +16,7 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inline, compiled_inner, compiled_lean
 from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
@@ -95,7 +95,7 @@ def _write_plain_forms(data: Bytes, starts: Offsets, ends: Offsets, output: Byte
     return size
 
 
-@compiled_lean
+@compiled_inner
 def _write_plain_form(data: Bytes, output: Bytes) -> int:
     """Write the plain form of UTF-8 bytes, and return its size."""
     size = 0
@@ -247,7 +247,7 @@ def make_plain(data: Bytes) -> Bytes:
     return output[: _write_plain_form(data, output)].copy()
 
 
-@compiled_lean
+@compiled_inner
 def _end_of_line(data: Bytes, end: int) -> int:
     """Return the offset at which the line that ends at ``end`` ends without its trailing blanks."""
     while end and (data[end - 1] == 0x20 or data[end - 1] == 0x09):

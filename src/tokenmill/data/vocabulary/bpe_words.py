@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled_inline, compiled_inner, compiled_lean
 from tokenmill.data.words.hashes import PRIME, SEED, Bytes, mix_hash
 from tokenmill.tokens.tokenizer import MAX_TRAINED_WORD, tokenizers_package
 
@@ -211,7 +211,7 @@ def _word_end(codes: Codes, start: int, classes: Bytes, max_digits: int) -> int:
     return end - 1 if start + 1 < end < size else end  # the last space goes with the next word
 
 
-@compiled_lean
+@compiled_inner
 def _contraction_length(codes: Codes, place: int) -> int:
     """Return the length of the contraction suffix at ``place`` (s, t, m, d, re, ve or ll), or 0."""
     # Setting the bit 0x20 turns an ASCII letter into lower case.

@@ -8,7 +8,7 @@ The properties of ``Words`` call them. A chunk is the text between two whitespac
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner, compiled_lean
 from tokenmill.data.words.characters import ALPHABETIC, PUNCTUATION, SENTENCE_END, SYMBOL
 from tokenmill.data.words.hashes import Bytes, Hashes, Ints, blank_width, chunk_end
 from tokenmill.data.words.table import span_of
@@ -48,7 +48,7 @@ def count_words(slots: Ints, rows: Hashes, pool: Ints, lengths: Ints, flags: Byt
     return non_symbols, characters, alphabetic
 
 
-@compiled_lean
+@compiled_inner
 def _index_of(value: np.uint64, wanted: Hashes) -> int:
     """Return the index of a hash in ``wanted``, or -1 if it is absent."""
     for index in range(len(wanted)):

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled_lean
+from tokenmill.base.jit import compiled_inner, compiled_lean
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 
 Hashes = npt.NDArray[np.uint64]
@@ -49,7 +49,7 @@ def codes_of(text: str) -> Ints:
     return np.frombuffer(text.encode("utf-32-le", "surrogatepass"), np.int32)
 
 
-@compiled_lean
+@compiled_inner
 def blank_width(data: Bytes, place: Integer) -> int:
     """Return the byte width of the whitespace character (as in ``str.isspace``) at an offset, or 0."""
     byte = data[place]
@@ -64,7 +64,7 @@ def blank_width(data: Bytes, place: Integer) -> int:
     return 3 if 0x2000 <= code <= 0x200A or is_other_space else 0
 
 
-@compiled_lean
+@compiled_inner
 def mix_hash(value: np.uint64) -> np.uint64:
     """Mix a value so that every bit of the result depends on all its bits. The result is never 0."""
     value = (value ^ (value >> _S32)) * _MIX_1
@@ -100,7 +100,7 @@ def hash_codes(codes: Ints) -> np.uint64:
     return hash_span(codes, 0, len(codes))
 
 
-@compiled_lean
+@compiled_inner
 def hash_span(codes: Ints, start: int, end: int) -> np.uint64:
     """Return the hash of the code points [start, end), which is never 0."""
     value = SEED
@@ -120,7 +120,7 @@ def joinable_hash(codes: Ints, start: int, end: int) -> tuple[np.uint64, np.uint
     return value, power
 
 
-@compiled_lean
+@compiled_inner
 def find_slot(codes: Ints, start: int, end: int, keys: Hashes) -> Integer:
     """Return the slot of the text [start, end) in an open-addressing set of hashes, or -1 if absent."""
     key = hash_span(codes, start, end)

@@ -5,11 +5,11 @@ The kernels of the Gopher, C4 and FineWeb filters use them to measure lines and 
 
 import numpy as np
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner, compiled_lean
 from tokenmill.data.words.hashes import ONE, Bytes, Hashes, blank_width
 
 
-@compiled_lean
+@compiled_inner
 def blank_at(data: Bytes, place: int, kinds: Bytes) -> int:
     """Return the same as ``blank_width``, but faster, by first checking the table ``kinds`` (BLANKS)."""
     width = kinds[data[place]]

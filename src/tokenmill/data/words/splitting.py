@@ -10,7 +10,7 @@ prefixes and suffixes are stripped. ``classes`` is the table of each character's
 
 import numpy as np
 
-from tokenmill.base.jit import compiled_lean
+from tokenmill.base.jit import compiled_inner, compiled_lean
 from tokenmill.data.words.characters import (
     ALPHABETIC,
     ARITHMETIC,
@@ -43,7 +43,7 @@ MAX_UNIT_LENGTH = 8
 """Upper bound on the length of a unit of measure, in characters."""
 
 
-@compiled_lean
+@compiled_inner
 def _find_form(codes: Ints, start: int, end: int, keys: Hashes, prefilter: Bytes) -> Integer:
     """Return the slot of the text [start, end) among the known forms, or -1 if it is not one."""
     length = end - start
@@ -111,7 +111,7 @@ def cut(codes: Ints, size: int, facts: Characters, ends: Ints, suffixes: Ints) -
     return count
 
 
-@compiled_lean
+@compiled_inner
 def _append_ends(known: Ints, start: int, ends: Ints, count: int) -> int:
     """Append the end offsets of a known form's words to ``ends``, and return the new count."""
     for end in known:
@@ -122,7 +122,7 @@ def _append_ends(known: Ints, start: int, ends: Ints, count: int) -> int:
     return count
 
 
-@compiled_lean
+@compiled_inner
 def _is_plain(codes: Ints, size: int, classes: Ints) -> bool:
     """Return whether a chunk has only letters that no rule splits off."""
     for pos in range(size):  # noqa: SIM110 - not supported by Numba
@@ -147,7 +147,7 @@ def _prefix(codes: Ints, start: int, end: int, classes: Ints) -> int:
     return _dollar(codes, start, end)
 
 
-@compiled_lean
+@compiled_inner
 def _dollar(codes: Ints, start: int, end: int) -> int:
     """Return the length of the "US$", "C$" or "A$" at ``start``, or 0 if there is none."""
     if start + 1 < end and codes[start] in (0x41, 0x43) and codes[start + 1] == 0x24:
@@ -193,7 +193,7 @@ def _suffix(codes: Ints, start: int, end: int, classes: Ints, units: Hashes) -> 
     return length
 
 
-@compiled_lean
+@compiled_inner
 def _dots(codes: Ints, start: int, end: int, classes: Ints) -> int:
     """Return the length of the suffix of a text that ends in a dot, or 0 if the dot is not split off."""
     pos = end
@@ -213,7 +213,7 @@ def _dots(codes: Ints, start: int, end: int, classes: Ints) -> int:
     return 1 if is_temperature or (before & classes[codes[end - 3]] & UPPER) else 0
 
 
-@compiled_lean
+@compiled_inner
 def _cut_core(codes: Ints, start: int, end: int, classes: Ints, ends: Ints, count: int) -> int:
     """Split a chunk's core at its infixes, and return the new count of ``ends``, or -1 to fall back."""
     is_url = _is_url(codes, start, end, classes)
@@ -263,7 +263,7 @@ def _infix(codes: Ints, pos: int, start: int, end: int, classes: Ints) -> int:
     return 1 if after & LETTER and flags & BETWEEN else 0
 
 
-@compiled_lean
+@compiled_inner
 def _dashes(codes: Ints, pos: int, end: int, classes: Ints) -> int:
     """Return the length of a run of up to three hyphens or two em dashes before a letter, or 0."""
     code = codes[pos]
@@ -275,7 +275,7 @@ def _dashes(codes: Ints, pos: int, end: int, classes: Ints) -> int:
     return 0
 
 
-@compiled_lean
+@compiled_inner
 def _is_url(codes: Ints, start: int, end: int, classes: Ints) -> int:
     """Return 1 if the core [start, end) is a URL, e-mail address or host name, else 0.
 
@@ -304,13 +304,13 @@ def _is_url(codes: Ints, start: int, end: int, classes: Ints) -> int:
     return is_url
 
 
-@compiled_lean
+@compiled_inner
 def _is_scheme_character(code: int, classes: Ints) -> int:
     """Return whether a character is allowed in a URL scheme."""
     return classes[code] & (ALPHABETIC | DIGIT) or code in (0x5F, 0x2B, 0x2D, 0x2E)
 
 
-@compiled_lean
+@compiled_inner
 def _host(codes: Ints, start: int, end: int, classes: Ints) -> int:
     """Return 1 if [start, end) is a host with an optional port and path, -1 for an IP address, else 0."""
     num_labels = 0
@@ -341,7 +341,7 @@ def _host(codes: Ints, start: int, end: int, classes: Ints) -> int:
     return 0
 
 
-@compiled_lean
+@compiled_inner
 def _port_and_path(codes: Ints, start: int, end: int, classes: Ints) -> bool:
     """Return whether [start, end) is an optional port, followed by nothing or by "/", "?" or "#"."""
     pos = start
@@ -397,7 +397,7 @@ def join(codes: Ints, ends: Ints, num_words: int, facts: Characters, scratch: In
     return count
 
 
-@compiled_lean
+@compiled_inner
 def _joining_spans(codes: Ints, ends: Ints, num_words: int, tables: Characters, spans: Ints) -> int:
     """Write the word range [first, last) of each run of words that can be merged to ``spans``.
 
@@ -422,7 +422,7 @@ def _joining_spans(codes: Ints, ends: Ints, num_words: int, tables: Characters, 
     return count
 
 
-@compiled_lean
+@compiled_inner
 def _same_ends(known: Ints, ends: Ints, first: int, last: int, start: int) -> bool:
     """Return whether the words ``first`` to ``last`` have the same boundaries as a known form's words."""
     if last + 1 - first >= len(known) or known[last + 1 - first] != 0:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner, compiled_lean
 from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.words.characters import (
     ALPHABETIC,
@@ -188,7 +188,7 @@ def _double_rows(rows: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
     return doubled
 
 
-@compiled_lean
+@compiled_inner
 def _known_chunks(
     data: Bytes, first: Integer, rows: Hashes, kinds: Bytes, slots: Ints, count: int
 ) -> tuple[Integer, Integer, int, np.uint64]:
@@ -250,7 +250,7 @@ def expand(slots: Ints, rows: Hashes, column: int, pool: npt.NDArray[Any]) -> np
     return values
 
 
-@compiled_lean
+@compiled_inner
 def span_of(packed: np.uint64) -> tuple[Integer, Integer]:
     """Unpack a span of ``ChunkTable.rows`` into start and end indices in its pool."""
     start = np.int64(packed >> _SHIFT)
@@ -309,7 +309,7 @@ def insert(key: np.uint64, table: ChunkTable, scratch: Scratch, num_words: int, 
     return np.int64(slot)
 
 
-@compiled_lean
+@compiled_inner
 def _intern_word(value: np.uint64, rows: Hashes, sizes: npt.NDArray[np.int64]) -> tuple[Integer, bool]:
     """Return the index of the word with a given hash, adding it if needed, and whether it is new."""
     key = value if value else ONE
@@ -375,7 +375,7 @@ def _decode(data: Bytes, codes: Ints) -> int:
     return count
 
 
-@compiled_lean
+@compiled_inner
 def _is_one_word(codes: Ints, size: int, classes: Ints) -> bool:
     """Return whether a chunk has only Latin, Greek and Cyrillic letters and ASCII digits."""
     for pos in range(size):
@@ -438,7 +438,7 @@ def _fold_ascii(folded: Ints, kinds: Bytes) -> Ints:
     return by_byte
 
 
-@compiled_lean
+@compiled_inner
 def _hash_ascii(
     data: Bytes, plain: Ints, hashes: Hashes, value: np.uint64, in_word: bool
 ) -> tuple[np.uint64, np.uint64, np.uint64, bool]:
@@ -465,7 +465,7 @@ def _hash_ascii(
     return pos, count, value, bool(was_letter)
 
 
-@compiled_lean
+@compiled_inner
 def _find_chunk_limit(data: Bytes, kinds: Bytes, start: np.uint64, end: np.uint64) -> np.uint64:
     """Return the maximum end of the chunk that follows the last blank in the ASCII range [start, end).
 
@@ -542,7 +542,7 @@ def normals_of(data: Bytes, folded: Ints, kinds: Bytes) -> tuple[Hashes, bool]:
     return mixed, True
 
 
-@compiled_lean
+@compiled_inner
 def _decode_one(data: Bytes, pos: Integer) -> tuple[Integer, np.uint64]:
     """Return the code point at an offset and its byte width. Four-byte characters give NUM_CODE_POINTS."""
     byte = np.int32(data[pos])
@@ -554,7 +554,7 @@ def _decode_one(data: Bytes, pos: Integer) -> tuple[Integer, np.uint64]:
     return (byte & 0xF) << 12 | code << 6 | np.int32(data[pos + 2] & 0x3F), np.uint64(3)
 
 
-@compiled_lean
+@compiled_inner
 def _digits_end(data: Bytes, pos: np.uint64, last: np.uint64, folded: Ints) -> np.uint64:
     """Return the end of an ASCII number like ``_number_end``, or 0 if it continues in another script."""
     last = min(last, np.uint64(len(data)))
@@ -574,7 +574,7 @@ def _digits_end(data: Bytes, pos: np.uint64, last: np.uint64, folded: Ints) -> n
     return pos
 
 
-@compiled_lean
+@compiled_inner
 def _number_end(codes: Ints, pos: int, size: int, folded: Ints) -> int:
     """Return the end of a number, including one decimal mark or separator and the digits after it."""
     while pos < size and folded[codes[pos]] == NUMERAL:

@@ -21,7 +21,7 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner
 from tokenmill.data.dedup.minhash_kernels import Hashes32, lower_minima
 from tokenmill.data.dedup.order import settings_digest
 from tokenmill.data.packed_texts import Offsets, PackedTexts
@@ -119,7 +119,7 @@ def _match_clusters(
     return survivors, similarities
 
 
-@compiled_lean
+@compiled_inner
 def _compare(left: Hashes32, right: Hashes32, threshold: float) -> float:
     """Return the Jaccard similarity of two sorted sets, or 0 once it is sure to be below the threshold."""
     total = len(left) + len(right)
@@ -140,7 +140,7 @@ def _compare(left: Hashes32, right: Hashes32, threshold: float) -> float:
     return num_shared / (total - num_shared)
 
 
-@compiled_lean
+@compiled_inner
 def _look_up(
     slots: Hashes, minima: Hashes32, lengths: Offsets, candidates: Offsets, free_buckets: Hashes
 ) -> int:
@@ -170,7 +170,7 @@ def _look_up(
     return count
 
 
-@compiled_lean
+@compiled_inner
 def _read_bucket(slots: Hashes, bucket: np.uint64, documents: Offsets) -> int:
     """Write the documents of a bucket, and return their number."""
     count = 0
@@ -183,7 +183,7 @@ def _read_bucket(slots: Hashes, bucket: np.uint64, documents: Offsets) -> int:
     return count
 
 
-@compiled_lean
+@compiled_inner
 def _insert(slots: Hashes, buckets: Hashes, document: int) -> None:
     """Add a document to each of the buckets that is not 0."""
     for bucket in buckets:

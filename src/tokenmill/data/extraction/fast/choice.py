@@ -7,7 +7,7 @@ here adjust that for forum threads, listings, lists after a colon, code, formula
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inline, compiled_inner
 from tokenmill.data.extraction.fast.context import to_chances
 from tokenmill.data.extraction.fast.features import (
     COLON,
@@ -71,7 +71,7 @@ def choose_blocks(page: ScannedPage, scores: Floats, features: Floats) -> Flags:
     return is_kept
 
 
-@compiled_lean
+@compiled_inner
 def _keep_listed(scores: Floats, chances: Floats, features: Floats, is_kept: Flags) -> None:
     """Keep more blocks when the models are unsure of a page, by lowering the score threshold.
 
@@ -94,7 +94,7 @@ def _keep_listed(scores: Floats, chances: Floats, features: Floats, is_kept: Fla
             is_kept[index] |= scores[index] > threshold
 
 
-@compiled_lean
+@compiled_inner
 def _keep_code_and_formulas(page: ScannedPage, is_kept: Flags) -> None:
     """Keep a whole run of code or formula blocks if any part of it, or the text before it, is kept."""
     start = 0
@@ -118,7 +118,7 @@ def _is_code_or_formula(page: ScannedPage, index: int) -> bool:
     return bool(block["is_code"] > 0 or first == last == ord("$") or first == ord("\\"))
 
 
-@compiled_lean
+@compiled_inner
 def _is_unseen(page: ScannedPage, index: int) -> bool:
     """Return whether a block is hidden, other than in a tab or a spoiler that a reader opens."""
     element = page.blocks[index]["element"]
@@ -181,7 +181,7 @@ def follow_colons(page: ScannedPage, is_kept: Flags, features: Floats) -> Flags:
     return is_kept
 
 
-@compiled_lean
+@compiled_inner
 def _list_of(page: ScannedPage, index: int) -> int:
     """Return the list of which a block is an item, or -1."""
     item = page.blocks[index]["holder"]

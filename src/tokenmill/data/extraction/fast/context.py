@@ -9,7 +9,7 @@ Stacked learning: Cohen & Carvalho 2005, IJCAI.
 
 import numpy as np
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner
 from tokenmill.data.extraction.fast.features import LENGTH, Floats, find_firsts
 from tokenmill.data.extraction.fast.page_features import NUM_PAGE_FEATURES
 from tokenmill.data.extraction.fast.scan import ScannedPage
@@ -76,7 +76,7 @@ def add_context(page: ScannedPage, features: Floats, chances: Floats) -> None:
             features[index, _LIKE + 2 * by_style + 1] = sums[firsts[index], 0] / expected_total
 
 
-@compiled_lean
+@compiled_inner
 def _side_features(features: Floats) -> None:
     """Fill in the chances of the blocks before and after each block.
 
@@ -101,7 +101,7 @@ def _side_features(features: Floats) -> None:
             overall_max = max(overall_max, neighbour)
 
 
-@compiled_lean
+@compiled_inner
 def _level_features(page: ScannedPage, features: Floats, sums: Floats) -> None:
     """Fill in the mean chance in each block's ancestors, and their share of the expected text."""
     # The columns of `sums`. `above` holds the nearest ancestor that has more blocks.

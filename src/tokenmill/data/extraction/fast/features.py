@@ -13,7 +13,7 @@ so that every machine gets the same bits.
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inline, compiled_inner
 from tokenmill.data.extraction.fast.markup import Data, word_groups
 from tokenmill.data.extraction.fast.names import GROUPS, HASH_MASK, HEADING, Names, names, tag_number
 from tokenmill.data.extraction.fast.page_tree import Records
@@ -234,7 +234,7 @@ def _markup_features(page: ScannedPage, index: int, features: Floats, title: Dat
     row[_TEXT + 20] = block["num_breaks"]
 
 
-@compiled_lean
+@compiled_inner
 def _sum_by_element(page: ScannedPage, features: Floats, sums: Floats, above: Indices) -> None:
     """Sum the blocks' features per element, and find each element's next ancestor with more blocks."""
     elements = page.elements
@@ -260,7 +260,7 @@ def _sum_by_element(page: ScannedPage, features: Floats, sums: Floats, above: In
         sums[above[container], _POINTS] += 0.4 * mass if container else 0
 
 
-@compiled_lean
+@compiled_inner
 def _level_features(page: ScannedPage, features: Floats, sums: Floats, above: Indices) -> None:
     """Fill in the features of each block's ancestors, and its path to the page's best element.
 
@@ -304,7 +304,7 @@ def _level_features(page: ScannedPage, features: Floats, sums: Floats, above: In
         row[_PLACE + 14] = sums[best, _POINTS] / page_mass
 
 
-@compiled_lean
+@compiled_inner
 def _neighbour_features(features: Floats) -> None:
     """Fill in the features of each block's neighbours, and averages that fade with the distance."""
     count = len(features)
@@ -330,7 +330,7 @@ def _neighbour_features(features: Floats) -> None:
             row[column + 7] = neighbour[_TEXT + 18]
 
 
-@compiled_lean
+@compiled_inner
 def _place_features(features: Floats, blocks: Records, elements: Records, sums: Floats) -> None:
     """Fill in each block's position in the page, and its distance from the headline."""
     count = len(features)
@@ -385,7 +385,7 @@ def _place_features(features: Floats, blocks: Records, elements: Records, sums: 
         row[_PLACE + 10] = sums[from_block, _COUNT] / count
 
 
-@compiled_lean
+@compiled_inner
 def _group_features(page: ScannedPage, features: Floats, sums: Floats, shares: Floats) -> None:
     """Fill in, per group, the share of the page's mass in the nearest enclosing element of that group.
 
@@ -415,7 +415,7 @@ def _group_features(page: ScannedPage, features: Floats, sums: Floats, shares: F
             )
 
 
-@compiled_lean
+@compiled_inner
 def find_firsts(keys: npt.NDArray[np.int64], slots: Indices, firsts: Indices) -> None:
     """Write into ``firsts`` the index of the first occurrence of each key.
 
@@ -430,7 +430,7 @@ def find_firsts(keys: npt.NDArray[np.int64], slots: Indices, firsts: Indices) ->
         firsts[index] = slots[slot]
 
 
-@compiled_lean
+@compiled_inner
 def _similar_block_features(
     features: Floats, firsts: Indices, totals: Floats, column: int, width: int
 ) -> None:

@@ -12,7 +12,7 @@ unsigned, which spares Numba its test for negative ones.
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled_inline, compiled_inner, compiled_lean
 from tokenmill.data.extraction.fast.names import GROUPS, HASH_MASK, PAGE_TYPES, Names, group_bits, name_key
 
 Data = npt.NDArray[np.uint8]
@@ -168,7 +168,7 @@ def read_attributes(data: Data, place: int, size: int, names: Names) -> tuple[in
     return min(place + 1, size), groups & ~(HIDDEN | UNSEEN) if is_streamed else groups, class_hash
 
 
-@compiled_lean
+@compiled_inner
 def _is_for_screen_readers(data: Data, place: int, end: int) -> bool:
     """Return whether a class list shows its element only to screen readers, at every screen width."""
     is_found = False
@@ -183,7 +183,7 @@ def _is_for_screen_readers(data: Data, place: int, end: int) -> bool:
     return is_found
 
 
-@compiled_lean
+@compiled_inner
 def _display_groups(data: Data, key: int, start: int, end: int) -> int:
     """Return the groups ``unseen`` and ``preformatted`` that a ``hidden`` or ``style`` attribute sets."""
     if key == _HIDDEN:  # hidden="until-found" is revealed by a search in the page, so it counts as visible
@@ -208,7 +208,7 @@ def _display_groups(data: Data, key: int, start: int, end: int) -> int:
     return groups
 
 
-@compiled_lean
+@compiled_inner
 def _read_css_word(data: Data, place: int, end: int) -> tuple[int, int]:
     """Read a CSS property's name or value, and return its end and its hash."""
     while place < end and (data[place] <= _SPACE or data[place] == _COLON):
@@ -220,7 +220,7 @@ def _read_css_word(data: Data, place: int, end: int) -> tuple[int, int]:
     return place, key
 
 
-@compiled_lean
+@compiled_inner
 def _has_four_digits(data: Data, place: int) -> bool:
     count = 0
     for offset in range(4):
@@ -228,7 +228,7 @@ def _has_four_digits(data: Data, place: int) -> bool:
     return count == 4
 
 
-@compiled_lean
+@compiled_inner
 def _find_attribute(data: Data, place: int, end: int, wanted: int) -> tuple[int, int]:
     """Return the start and end of an attribute's value in a tag. They are equal if it is absent."""
     while place < end and data[place] != _CLOSE:
@@ -242,14 +242,14 @@ def _find_attribute(data: Data, place: int, end: int, wanted: int) -> tuple[int,
     return end, end
 
 
-@compiled_lean
+@compiled_inner
 def _media_type(data: Data, place: int, end: int) -> tuple[int, int]:
     """Return the offset of the slash in a tag's ``type`` value, and the hash of the word before it."""
     first, last = _find_attribute(data, place, end, _TYPE)
     return read_name(data, first, last)
 
 
-@compiled_lean
+@compiled_inner
 def may_be_formula(data: Data, key: int, place: int, end: int, groups: int, names: Names) -> bool:
     """Return whether a script or an image may hold TeX. Its attributes are the bytes ``place:end``."""
     if key == _SCRIPT:
@@ -267,7 +267,7 @@ def may_be_formula(data: Data, key: int, place: int, end: int, groups: int, name
     return word_groups(data, first, min(last, first + _MAX_TYPE_BYTES), names) & _FORMULA_SERVER != 0
 
 
-@compiled_lean
+@compiled_inner
 def declared_types(data: Data, attributes: int, place: int, end: int, names: Names) -> int:
     """Return the bits of the ``PAGE_TYPES`` that a JSON-LD script declares, or 0 for another script.
 
@@ -311,7 +311,7 @@ def _class_hash(data: Data, start: int, end: int) -> int:
     return key
 
 
-@compiled_lean
+@compiled_inner
 def _hides(data: Data, key: int, start: int, end: int) -> bool:
     """Whether an attribute hides its element."""
     if key != _STYLE:
@@ -330,7 +330,7 @@ def _hides(data: Data, key: int, start: int, end: int) -> bool:
     return False
 
 
-@compiled_lean
+@compiled_inner
 def skip_declaration(data: Data, place: int, size: int) -> int:
     """Return the offset after the comment, doctype or processing instruction at ``place``."""
     is_comment = data[place + 1] == _BANG and data[place + 2] == _DASH and data[place + 3] == _DASH
@@ -344,7 +344,7 @@ def skip_declaration(data: Data, place: int, size: int) -> int:
     return min(place + 1, size)
 
 
-@compiled_lean
+@compiled_inner
 def skip_raw(data: Data, place: int, size: int, key: int) -> int:
     """Return the offset of the end tag of a raw text element such as ``style``, or ``size``.
 
@@ -358,7 +358,7 @@ def skip_raw(data: Data, place: int, size: int, key: int) -> int:
     return place
 
 
-@compiled_lean
+@compiled_inner
 def skip_script(data: Data, place: int, size: int) -> int:
     """Return the offset of a script's end tag.
 
@@ -388,7 +388,7 @@ def skip_script(data: Data, place: int, size: int) -> int:
     return place
 
 
-@compiled_lean
+@compiled_inner
 def first_visible(data: Data, place: int, size: int) -> int:
     """Return the first byte of text at or soon after an offset, or 0 if an end tag comes first."""
     end = min(size, place + _MAX_NAME_BYTES)
@@ -399,7 +399,7 @@ def first_visible(data: Data, place: int, size: int) -> int:
     return 0
 
 
-@compiled_lean
+@compiled_inner
 def has_letters(data: Data, place: int, size: int) -> bool:
     """Return whether a letter of text follows soon after an offset, before any end tag.
 
@@ -415,7 +415,7 @@ def has_letters(data: Data, place: int, size: int) -> bool:
     return False
 
 
-@compiled_lean
+@compiled_inner
 def has_indented_lines(data: Data, place: int, size: int) -> bool:
     """Return whether the ``code`` element whose content starts here has a ``br`` or an indented line."""
     for index in range(place, size):

@@ -11,7 +11,7 @@ the other training pages, so the models would otherwise learn to recognise a pag
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inner
 from tokenmill.data.extraction.fast.features import LENGTH, LINKS, MASS, NUM_FEATURES, Floats, find_firsts
 from tokenmill.data.extraction.fast.markup import UNSEEN, find_byte, word_groups
 from tokenmill.data.extraction.fast.names import (
@@ -87,7 +87,7 @@ def _add_features(page: ScannedPage, features: Floats, phrases: Names, bits: npt
     _record_features(page, features, sums, containers, firsts)
 
 
-@compiled_lean
+@compiled_inner
 def _share_features(
     page: ScannedPage, features: Floats, sums: Floats, shares: Floats, bits: npt.NDArray[np.int64]
 ) -> None:
@@ -124,7 +124,7 @@ def _share_features(
             )
 
 
-@compiled_lean
+@compiled_inner
 def _phrase_features(page: ScannedPage, features: Floats, phrases: Names) -> None:
     """Fill in which phrases occur in each block, and in the heading of its section."""
     section_phrases = 0  # the phrases in the current section's heading
@@ -154,7 +154,7 @@ def _phrase_features(page: ScannedPage, features: Floats, phrases: Names) -> Non
         row[_RECORDS - 1] = index - last_heading
 
 
-@compiled_lean
+@compiled_inner
 def _has_price(page: ScannedPage, start: int, end: int) -> bool:
     for place in range(start, end - 1):
         if int(page.text[place]) << 8 | page.text[place + 1] in (0xC2A3, 0x82AC):  # £, and the end of €

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled_inline, compiled_inner
 from tokenmill.data.extraction.fast.markup import Data, count_tags
 from tokenmill.data.extraction.fast.names import group_bits
 
@@ -94,7 +94,7 @@ def new_tree(data: Data) -> PageTree:
     )
 
 
-@compiled_lean
+@compiled_inner
 def add_byte(byte: int, tree: PageTree) -> None:
     """Append a byte that is not in the page's own text, such as a mark or a line break."""
     state = tree.state
@@ -113,7 +113,7 @@ def _take_bytes(end: int, tree: PageTree) -> None:
     state[TEXT_BYTES] = end
 
 
-@compiled_lean
+@compiled_inner
 def _drop_unseen(tree: PageTree) -> None:
     """Remove the hidden parts of the current block.
 
@@ -149,7 +149,7 @@ def break_line(tree: PageTree, is_forced: bool) -> None:
         add_byte(_NEWLINE, tree)
 
 
-@compiled_lean
+@compiled_inner
 def end_block(tree: PageTree) -> None:
     """Finish the current block, if it has any text."""
     state = tree.state

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled_inline, compiled_inner, compiled_lean
 from tokenmill.data.extraction.fast import names as kinds
 from tokenmill.data.extraction.fast.formulas import write_formulas
 from tokenmill.data.extraction.fast.inline import CODE_MARK, FOOTNOTE_MARK, SUBSCRIPT_MARK, SUPERSCRIPT_MARK
@@ -246,7 +246,7 @@ def _correct_groups(data: Data, place: int, size: int, tag: int, style: int, gro
     return groups | UNSEEN if tag == _NOSCRIPT else groups
 
 
-@compiled_lean
+@compiled_inner
 def _record_types_and_formula(
     data: Data, places: tuple[int, int, int], name: tuple[int, int], groups: int, tree: PageTree, names: Names
 ) -> None:
@@ -267,7 +267,7 @@ def _record_types_and_formula(
         state[NUM_FORMULAS] += 1
 
 
-@compiled_lean
+@compiled_inner
 def _set_marks(start: int, tree: PageTree) -> None:
     """Mark the start of a superscript, subscript, inline code or footnote for the newest element.
 
@@ -324,7 +324,7 @@ def _open(key: int, tag: int, kind: int, groups: int, style: int, tree: PageTree
     state[NUM_ELEMENTS] = index + 1
 
 
-@compiled_lean
+@compiled_inner
 def _set_mode(data: Data, place: int, size: int, tree: PageTree) -> None:
     """Decide whether the newest element's content, at ``place``, is skipped or read as code or TeX."""
     state = tree.state
@@ -383,7 +383,7 @@ def _close_implied(tag: int, kind: int, tree: PageTree) -> None:
         index = elements[index]["parent"]
 
 
-@compiled_lean
+@compiled_inner
 def _end_link(index: int, tree: PageTree) -> None:
     """End a link that is open around a block-level element, and leave that element open."""
     index = tree.state[TOP]
@@ -430,7 +430,7 @@ def _end_tag(data: Data, start: int, size: int, tree: PageTree, names: Names) ->
     return place
 
 
-@compiled_lean
+@compiled_inner
 def _close(index: int, tree: PageTree) -> None:
     """Close the open element ``index`` and all open elements inside it."""
     state, elements = tree.state, tree.elements

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled_inline, compiled_inner, compiled_lean
 from tokenmill.data.extraction.fast.features import Floats
 
 TREE_DEPTH = 6
@@ -82,7 +82,7 @@ def _score(forest: Forest, rows: Floats, scores: Floats, active: _Indices, nodes
         _score_tile(forest, rows, scores, active[start : start + _TILE_ROWS], nodes)
 
 
-@compiled_lean
+@compiled_inner
 def _score_tile(forest: Forest, rows: Floats, scores: Floats, active: _Indices, nodes: _Indices) -> None:
     """Add the trees' values to the scores of the rows in ``active``. ``nodes`` is scratch space."""
     num_active = len(active)
