@@ -6,6 +6,7 @@ that item too, and the row that shares the most words with the example gives the
 
 import contextlib
 import itertools
+import operator
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -59,13 +60,11 @@ def find_rows(
         texts: for each item, the texts of the examples that hold it, by their numbers.
     """
     best: dict[int, tuple[float, str, str]] = {}
-    with contextlib.suppress(InputError, FormatError):
-        for row_id, file_name, text in _read_rows(url, reader):
-            candidates = [texts.get(match.item, {}).items() for match in find_items(index, text)]
-            for number, example_text in itertools.chain.from_iterable(candidates):
-                similarity = _compare_words(text, example_text)
-                if number not in best or similarity > best[number][0]:
-                    best[number] = (similarity, row_id, file_name)
+    for row_id, file_name, text in _read_remaining_rows(url, reader):
+        candidates = [texts.get(match.item, {}).items() for match in find_items(index, text)]
+        for number, example_text in itertools.chain.from_iterable(candidates):
+            row = (_compare_words(text, example_text), row_id, file_name)
+            best[number] = max(best.get(number, row), row, key=operator.itemgetter(0))
     return {number: (row_id, file_name) for number, (_, row_id, file_name) in best.items()}
 
 
@@ -74,6 +73,12 @@ def _compare_words(first: str, second: str) -> float:
     first_words = set(_WORD.findall(first))
     second_words = set(_WORD.findall(second))
     return len(first_words & second_words) / max(1, len(first_words | second_words))
+
+
+def _read_remaining_rows(url: str, reader: JobFolder) -> Iterator[tuple[str, str, str]]:
+    """Yield the results of ``_read_rows``, up to the first file that is gone or unreadable."""
+    with contextlib.suppress(InputError, FormatError):
+        yield from _read_rows(url, reader)
 
 
 def _read_rows(url: str, reader: JobFolder) -> Iterator[tuple[str, str, str]]:
