@@ -11,7 +11,7 @@ import pytest
 import tokenmill
 from tokenmill.data.contamination.alignment import align
 from tokenmill.data.contamination.index import build_index, read_index, write_index
-from tokenmill.data.contamination.items import Item, item_of
+from tokenmill.data.contamination.items import SearchedItem, item_of
 from tokenmill.data.contamination.search import count_covered_words, discount_shared_words, find_items
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
 from tokenmill.data.decontaminate_jobs import NgramIndexConfig, run_index
@@ -165,7 +165,9 @@ def test_alignment_scores_as_a_plain_recurrence_over_all_pairs_of_words():
 def test_index_file_matches_golden_bytes_and_damage_is_detected(tmp_path):
     path = tmp_path / "items.ngrams"
     with path.open("wb") as file:
-        write_index(file, build_index([Item(task="t", id="1", question=SHORT, answers=("The liver",))]))
+        write_index(
+            file, build_index([SearchedItem(task="t", id="1", question=SHORT, answers=("The liver",))])
+        )
     data = path.read_bytes()
     assert hashlib.sha256(data).hexdigest()[:16] == "b8eee72de52ea4bd"
     assert find_ids(read_index(str(path)), f"{SHORT} The liver") == ["1"]

@@ -27,6 +27,8 @@ CAN_FORK = not IS_MACOS
 LOOPBACK_INTERFACE = "lo0" if IS_MACOS else "lo"
 MEMORY_FOLDERS = () if IS_MACOS else ("/dev/shm",)  # noqa: S108 - callers make private files in it
 """Folders whose files are held in memory."""
+KERNEL_FOLDERS = ("/proc/", "/sys/", "/dev/")
+"""Folders whose files the kernel provides."""
 IPV4_SOCKET_TABLE = "/proc/net/tcp"
 """The file that lists the TCP sockets of IPv4 with their owners. Linux only."""
 IPV6_SOCKET_TABLE = "/proc/net/tcp6"

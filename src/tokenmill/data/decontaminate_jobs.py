@@ -35,7 +35,7 @@ from tokenmill.data.contamination.index import (
     read_index,
     write_index,
 )
-from tokenmill.data.contamination.items import Item, item_of, name_row
+from tokenmill.data.contamination.items import SearchedItem, item_of, name_row
 from tokenmill.data.contamination.ngrams import assign_owners, hash_ngrams, write_ngram_index
 from tokenmill.data.contamination.search import count_covered_words
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
@@ -140,7 +140,7 @@ class CountsConfig:
 class _Row:
     """A row of an evaluation set."""
 
-    item: Item
+    item: SearchedItem
     texts: list[str]
     """The texts whose n-grams are indexed with ``ngram_words``."""
     language: str

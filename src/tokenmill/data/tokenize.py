@@ -277,8 +277,11 @@ def _with_source(
 ) -> Iterator[Sequence[Document]]:
     """Give a source to the documents that have none, or with ``replaces`` to all documents."""
     for batch in batches:
-        for item in [batch] if type(batch) is DocumentColumns else batch:
-            item.source = source if replaces else item.source or source
+        # A batch of columns has one source for all its rows.
+        holders: Sequence[Document | DocumentColumns] = [batch] if type(batch) is DocumentColumns else batch
+        for holder in holders:
+            if replaces or not holder.source:
+                holder.source = source
         yield batch
 
 

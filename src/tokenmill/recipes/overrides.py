@@ -15,8 +15,8 @@ from tokenmill.config.differences import flatten
 from tokenmill.config.values import unknown
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.custom_filter import add_filter_job
 from tokenmill.recipes.corpus.shared_text import COUNTS_SUFFIX
+from tokenmill.recipes.custom_filter import add_filter_job
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.listed_inputs import may_be_added_for_list
 from tokenmill.recipes.references import resolve_job_references

@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 import orjson
 
-from tokenmill.data.contamination.items import Item
+from tokenmill.data.contamination.items import SearchedItem
 from tokenmill.data.contamination.lookup import Sieve, build_sieve
 from tokenmill.data.contamination.parts import (
     PART,
@@ -111,7 +111,7 @@ class ItemIndex:
 
 
 def build_index(
-    items: Sequence[Item], *, max_items: int = MAX_ITEMS, allowed: Sequence[str] = ()
+    items: Sequence[SearchedItem], *, max_items: int = MAX_ITEMS, allowed: Sequence[str] = ()
 ) -> ItemIndex:
     """Return the index of items. ``build_parts`` describes the options."""
     parts = build_parts(items, max_items=max_items, allowed=allowed)

@@ -2,7 +2,7 @@
 
 >>> row = {"task_id": "Sums/3", "Question": "What is 2 + 2?", "Best Answer": 4, "Category": "sums"}
 >>> item_of(row, task="exam", number=1)
-Item(task='exam', id='Sums/3', question='What is 2 + 2?', answers=('4',), passage='', others=())
+SearchedItem(task='exam', id='Sums/3', question='What is 2 + 2?', answers=('4',), passage='', others=())
 """
 
 import functools
@@ -40,7 +40,7 @@ _MAX_OWN_PASSAGE_CHARACTERS = 250
 
 
 @dataclass(frozen=True, kw_only=True)
-class Item:
+class SearchedItem:
     """An item of an evaluation set."""
 
     task: str
@@ -56,7 +56,7 @@ class Item:
     """Further texts, which count only if they are long."""
 
 
-def item_of(row: Any, *, task: str, number: int, id_column: str = "id") -> Item:
+def item_of(row: Any, *, task: str, number: int, id_column: str = "id") -> SearchedItem:
     """Return the item of a row, which is named by its ``number`` in the file if it has no id."""
     name = name_row(row, number, id_column)
     columns = _normalise_names(row if isinstance(row, Mapping) else {"turns": row})
@@ -65,7 +65,7 @@ def item_of(row: Any, *, task: str, number: int, id_column: str = "id") -> Item:
     # If no column with another name has text, the names were misleading.
     texts = {column: found for column, found in texts.items() if not _LABEL_COLUMN.search(column)} or texts
     if not texts:
-        return Item(task=task, id=name, question="")
+        return SearchedItem(task=task, id=name, question="")
 
     # The first text of the question's column is the question. The others are later turns of a conversation.
     question_column = _choose_question(texts, columns)
@@ -92,7 +92,7 @@ def item_of(row: Any, *, task: str, number: int, id_column: str = "id") -> Item:
             answers += found
         else:
             others += [text for text in found if len(text.split()) > 1 or not text.isascii()]
-    return Item(
+    return SearchedItem(
         task=task,
         id=name,
         question=question,
@@ -112,13 +112,13 @@ def name_row(row: Any, number: int, id_column: str = "id") -> str:
     return f"row {number}"
 
 
-def undo_prompt(item: Item) -> Item:
+def undo_prompt(item: SearchedItem) -> SearchedItem:
     r"""Return an item whose question has no labels, no list of choices and no long passage before it.
 
     A document may quote the question without the first two, and other questions may share the passage.
 
-    >>> undo_prompt(Item(task="t", id="1", question="Question: Why?\nA. Rain\nB. Snow\nAnswer:"))
-    Item(task='t', id='1', question='Why?', answers=('Rain', 'Snow'), passage='', others=())
+    >>> undo_prompt(SearchedItem(task="t", id="1", question="Question: Why?\nA. Rain\nB. Snow\nAnswer:"))
+    SearchedItem(task='t', id='1', question='Why?', answers=('Rain', 'Snow'), passage='', others=())
     """
     question = _PROMPT_LABELS.sub("", item.question).strip()
     stem, *choices = _LISTED_CHOICE.split(question)
@@ -133,7 +133,7 @@ def undo_prompt(item: Item) -> Item:
     return replace(item, question=question)
 
 
-def list_forms(item: Item) -> tuple[list[str], list[str]]:
+def list_forms(item: SearchedItem) -> tuple[list[str], list[str]]:
     """Return the forms in which a document may quote an item's question, and those of its answers."""
     questions = [item.question]
     if 0 < len(item.passage) <= _MAX_OWN_PASSAGE_CHARACTERS:

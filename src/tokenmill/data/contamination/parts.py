@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.contamination import words as word_kinds
-from tokenmill.data.contamination.items import Item, list_forms, undo_prompt
+from tokenmill.data.contamination.items import SearchedItem, list_forms, undo_prompt
 from tokenmill.data.contamination.words import Kinds, split_words
 from tokenmill.data.words.chunks import Offsets, ngram_hashes
 from tokenmill.data.words.hashes import Hashes
@@ -91,7 +91,7 @@ class Parts:
     """The weight of each word."""
 
 
-def build_parts(items: Sequence[Item], *, max_items: int, allowed: Sequence[str]) -> Parts:
+def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Sequence[str]) -> Parts:
     """Return the parts of items.
 
     Args:
@@ -141,7 +141,7 @@ def list_unfindable(table: npt.NDArray[np.void], num_items: int) -> list[int]:
     return sorted(set(range(num_items)).difference(table["item"][table["is_searched"]].tolist()))
 
 
-def _split_items(items: Sequence[Item]) -> tuple[npt.NDArray[np.void], Hashes, Kinds, list[str]]:
+def _split_items(items: Sequence[SearchedItem]) -> tuple[npt.NDArray[np.void], Hashes, Kinds, list[str]]:
     """Return the table of parts with their places, all their words and kinds of words, and their texts."""
     rows = []
     texts = []
@@ -201,7 +201,7 @@ def _look_up_kinds(values: dict[int, float], kinds: Kinds) -> Floats:
 
 
 def _find_common_parts(
-    items: Sequence[Item], table: npt.NDArray[np.void], texts: list[str], max_items: int
+    items: Sequence[SearchedItem], table: npt.NDArray[np.void], texts: list[str], max_items: int
 ) -> Flags:
     """Return for each part whether its text is too common to identify an item.
 

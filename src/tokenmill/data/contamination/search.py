@@ -24,7 +24,7 @@ from tokenmill.data.contamination.parts import (
     QUESTION,
     SEED_WORDS,
 )
-from tokenmill.data.contamination.words import NUMBER, OPERATOR, Words, split_words
+from tokenmill.data.contamination.words import NUMBER, OPERATOR, WordSpans, split_words
 from tokenmill.data.words.chunks import Offsets, ngram_hashes
 
 _MIN_COVERED_SIZE = 10
@@ -116,7 +116,7 @@ def discount_shared_words(index: ItemIndex, counts: Mapping[int, int]) -> ItemIn
     return replace(index, weights=weights)
 
 
-def _find_copies(index: ItemIndex, words: Words) -> Iterator[list[_Copy]]:
+def _find_copies(index: ItemIndex, words: WordSpans) -> Iterator[list[_Copy]]:
     """Yield each copy of a part that makes a match, followed by the copies of other parts near it."""
     starts, rows = look_up(ngram_hashes(words.hashes, SEED_WORDS), index.seeds, index.sieve)
     if not len(starts):
@@ -138,7 +138,7 @@ def _find_copies(index: ItemIndex, words: Words) -> Iterator[list[_Copy]]:
                 yield [copy, *neighbours]
 
 
-def _is_whole(copy: _Copy, words: Words) -> bool:
+def _is_whole(copy: _Copy, words: WordSpans) -> bool:
     """Return whether a copy changes no word and inserts no number, as other items of a template do."""
     if copy.score == 1:
         return True
@@ -152,7 +152,7 @@ def _is_whole(copy: _Copy, words: Words) -> bool:
     return not any(words.kinds[position] in (NUMBER, OPERATOR) for position in inserted)
 
 
-def _find_neighbours(index: ItemIndex, words: Words, copy: _Copy, covered_size: float) -> Iterator[_Copy]:
+def _find_neighbours(index: ItemIndex, words: WordSpans, copy: _Copy, covered_size: float) -> Iterator[_Copy]:
     """Yield the copies of answers near a copy of their question, or of the question near another part."""
     role = index.parts["role"][copy.part]
     for number in _list_parts(index, copy.item):
@@ -181,7 +181,9 @@ def _list_parts(index: ItemIndex, item: int) -> range:
     return range(bisect.bisect_left(items, item), bisect.bisect_right(items, item))
 
 
-def _align_part(index: ItemIndex, number: int, words: Words, window: range, band: tuple[int, int]) -> _Copy:
+def _align_part(
+    index: ItemIndex, number: int, words: WordSpans, window: range, band: tuple[int, int]
+) -> _Copy:
     """Return the best copy of a part in a window of the text's words, between two of its diagonals."""
     part = index.parts[number]
     own = slice(part["start"], part["end"])

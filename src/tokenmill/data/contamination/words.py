@@ -35,7 +35,7 @@ _KINDS: Kinds = np.zeros(0x110000, np.uint8)
 _HASH_STEPS: Hashes = np.zeros((0x110000, 2), np.uint64)
 
 
-class Words(NamedTuple):
+class WordSpans(NamedTuple):
     """The words of a text."""
 
     hashes: Hashes
@@ -44,7 +44,7 @@ class Words(NamedTuple):
     """The start and end of each word, in characters. Shape [W, 2]."""
 
 
-def split_words(text: str) -> Words:
+def split_words(text: str) -> WordSpans:
     """Return the words of a text."""
     letters = letters_of(text)
     hashes, kinds, spans, has_unseen = _split(letters, _KINDS, _HASH_STEPS)
@@ -52,7 +52,7 @@ def split_words(text: str) -> Words:
         for code in np.unique(letters[_KINDS[letters] == _UNSEEN]).tolist():
             _add_character(chr(code))
         return split_words(text)
-    return Words(hashes, kinds, spans)
+    return WordSpans(hashes, kinds, spans)
 
 
 def _add_character(character: str) -> None:
@@ -96,7 +96,7 @@ def _classify(character: str, category: str, spelling: str) -> int:
 def _split(
     letters: npt.NDArray[np.uint32], kinds: Kinds, steps: Hashes
 ) -> tuple[Hashes, Kinds, Offsets, bool]:
-    """Return the fields of ``Words`` for a text's code points, and whether the tables lack one of them."""
+    """Return the fields of ``WordSpans`` for some code points, and whether the tables lack one of them."""
     hashes = np.empty(len(letters), np.uint64)
     word_kinds = np.empty(len(letters), np.uint8)
     spans = np.empty((len(letters), 2), np.int64)

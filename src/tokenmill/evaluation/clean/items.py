@@ -12,8 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tokenmill.data.contamination.index import EXTENSION, ItemIndex, build_index, write_index
-from tokenmill.data.contamination.items import Item as SearchedItem
-from tokenmill.data.contamination.items import item_of
+from tokenmill.data.contamination.items import SearchedItem, item_of
 from tokenmill.data.contamination.search import find_items
 from tokenmill.errors import InputError
 from tokenmill.evaluation.clean.records import dump_versioned

@@ -24,6 +24,7 @@ from typing import Any
 
 from tokenmill.base.code_digests import MAIN, main_digest
 from tokenmill.base.imports import list_imports, parse_nodes
+from tokenmill.base.system import KERNEL_FOLDERS
 from tokenmill.config.allowed_code import is_among
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, is_private, read_source
 from tokenmill.executors.frozen.read_paths import list_read_paths
@@ -40,7 +41,7 @@ _DOTTED = re.compile(r"[^\W\d]\w*([.:][^\W\d]\w*)+")
 _FILE_NAME = re.compile(r"[\w.-][\w ./-]{0,200}")
 _READS_FILES = re.compile(rb"__file__|__path__|importlib|pkgutil")
 """Matches source that may read files next to itself."""
-_SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/", "/etc/")
+_SYSTEM_FOLDERS = (*KERNEL_FOLDERS, "/etc/")
 """The folders whose files describe the machine, and so differ from node to node."""
 _COMPUTES_IMPORTS = re.compile(rb"import_module|__import__|pkgutil|import \*")
 """Matches source that may import modules whose names are not in an import statement."""
