@@ -15,12 +15,12 @@ from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data import batches
 from tokenmill.data.column_bypass import ColumnBypass
-from tokenmill.data.column_lines import dump_columns
+from tokenmill.data.column_lines import build_stored_metadata, dump_columns
 from tokenmill.data.dedup import signing
 from tokenmill.data.dedup.drop import DropDuplicates
 from tokenmill.data.dedup.minhash import MinHasher
 from tokenmill.data.dedup.order import hash_contents, hash_name, hash_names
-from tokenmill.data.dedup.signing import _order_stably
+from tokenmill.data.dedup.signing import _sort_stably
 from tokenmill.data.document import Document, to_line
 from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.filters.regex import Regex
@@ -89,8 +89,8 @@ def test_rows_kept_as_columns_get_the_same_signatures_as_documents(tmp_path, mon
     rows.write_text("".join(json.dumps({"text": text, **more}) + "\n" for text in texts))
     kinds = set()
 
-    def read_documents(*arguments):
-        for batch in read_lazily(*arguments):
+    def read_documents(*arguments, **options):
+        for batch in read_lazily(*arguments, **options):
             kinds.add(type(batch))
             yield list(batch)
 
@@ -111,7 +111,7 @@ def test_rows_that_bypass_the_duplicate_filter_change_no_output_counter_or_figur
     """A column that the filter overwrites needs documents, and so does a limit on the size of files."""
     rng = random.Random(0)
     rows = []
-    for number in range(6000):
+    for number in range(9000):  # the first batch never bypasses the filter
         text = " ".join(rng.choices(WORDS + ESCAPED_WORDS, k=12)) if number % 50 else ""
         rows.append({"text": rng.choice(rows)["text"] if number % 7 == 6 else text})
         cells = {"url": f"http://{number % 3}.test/", "cluster_size": number, "z": {"b": text, "a": None}}
@@ -153,20 +153,32 @@ def test_columns_are_serialised_like_single_documents(layout, urls):
         ids=texts,
         texts=texts,
         urls=urls,
-        metadata={"metadata": records},
+        metadata={},
         positions=range(8),
         file_index=0,
         row_layout=layout,
     )
+    columns = [{key: [value] for key, value in record.items()} for record in records]
+    rows.metadata = {"metadata": [build_stored_metadata(rows, row, 1)[0] for row in columns]}
     assert bytes(dump_columns(rows)) == b"".join(lines)
     assert [json.loads(line)["text"] for line in lines] == texts
     assert bytes(dump_columns(rows[:0])) == b""
 
 
-@pytest.mark.parametrize("odd_id", ["é\ud83d", "a\0b"])
+@pytest.mark.parametrize("odd_id", ["é\ud83d", "a\0b", "a\nb"])
 def test_names_of_a_batch_get_the_hashes_of_single_names(odd_id):
     documents = [Document("", ""), Document(odd_id, "", "http://a.test"), Document("b", "")]
     assert hash_names(documents)[:, 0].tolist() == list(map(hash_name, documents))
+    rows = DocumentColumns(
+        ids=["", odd_id, "b"],
+        texts=[""] * 3,
+        urls=[""] * 3,
+        metadata={},
+        positions=range(3),
+        file_index=0,
+        row_layout=None,
+    )
+    assert hash_names(rows)[:, 0].tolist() == list(map(hash_name, rows))
 
 
 def test_hashes_of_packed_texts_equal_those_of_hashlib():
@@ -200,7 +212,9 @@ def test_document_metadata_counts_toward_the_batch_size_limit():
 @pytest.mark.parametrize("size", [0, 1, 2, 5000])
 def test_sorting_hashes_is_stable_for_equal_values(size, shift):
     column = np.random.default_rng(0).integers(size // 2 + 1, size=size).astype(np.uint64) << np.uint64(shift)
-    assert _order_stably(column).tolist() == np.argsort(column, kind="stable").tolist()
+    hashes, order = _sort_stably(column)
+    assert hashes.tolist() == sorted(column.tolist())
+    assert order.tolist() == np.argsort(column, kind="stable").tolist()
 
 
 def test_block_subclass_does_not_inherit_takes_batches():

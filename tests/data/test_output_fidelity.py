@@ -114,6 +114,13 @@ def test_nan_and_null_of_a_parquet_file_stay_apart(other):
     assert repr(pq.read_table("out.parquet").to_pylist()) == repr(table.to_pylist())
 
 
+@pytest.mark.parametrize(("cell", "num_rows"), [(1, 3000), ([0.5], 1024), (b"a", 1024)])
+def test_parquet_batches_grow_only_if_their_layout_does_not_depend_on_their_rows(cell, num_rows):
+    pq.write_table(pa.table({"cell": [cell] * 3000}), "a.parquet")
+    batches = read_group_batches(pq.ParquetFile("a.parquet"), 0, ["cell"], wanted_rows=4096)
+    assert next(batches).num_rows == num_rows
+
+
 def test_parquet_batches_are_limited_by_their_decoded_size():
     texts = pa.DictionaryArray.from_arrays([0] * 20 + [1] * 300, ["short", "x" * 100_000])
     table = pa.table({"text": texts, "number": range(len(texts))})

@@ -4,8 +4,6 @@ The block runner and other data jobs work batch by batch. This spreads the fixed
 (``guard``), timing and kernel calls over many documents.
 """
 
-import bisect
-import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import overload
 
@@ -13,10 +11,12 @@ import orjson
 
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns, ReadItem
-from tokenmill.data.packed_texts import PackedTexts, list_lengths
+from tokenmill.data.packed_texts import PackedTexts, measure_lengths
 
 Batch = list[Document]
 MAX_BATCH_DOCUMENTS = 1024
+MAX_COLUMN_ROWS = 4096
+"""The size of batches in a job that works on columns, where a short row costs far less than a batch."""
 MAX_BATCH_BYTES = 1 << 18
 """A batch ends once it has reached this size, so that it stays in the processor's cache."""
 MAX_PACKED_BYTES = 11 * MAX_BATCH_BYTES
@@ -80,17 +80,16 @@ def cut_columns(columns: DocumentColumns, max_documents: int) -> Iterator[Docume
 
     Each document counts with the mean size of the metadata, which is measured for all of them at once.
     """
-    sizes: Iterable[int] = list_lengths(columns.texts)
+    sizes = measure_lengths(columns.texts)
     if columns.metadata:
-        mean_bytes = _measure_metadata(columns.metadata) // len(columns)
-        sizes = map(mean_bytes.__add__, sizes)
-    offsets = list(itertools.accumulate(sizes, initial=0))
+        sizes += _measure_metadata(columns.metadata) // len(columns)
+    ends = sizes.cumsum()
     max_bytes = MAX_PACKED_BYTES if type(columns.texts) is PackedTexts else MAX_BATCH_BYTES
     start = 0
     while start < len(columns):
-        last_end = min(start + max_documents, len(columns))
-        end = bisect.bisect_left(offsets, offsets[start] + max_bytes, start + 1, last_end)
-        yield columns[start:end]
+        last_row = int(ends.searchsorted(ends[start] - sizes[start] + max_bytes))
+        end = min(last_row + 1, start + max_documents, len(columns))
+        yield columns if end - start == len(columns) else columns[start:end]
         start = end
 
 

@@ -18,7 +18,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, Batch
+from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, MAX_COLUMN_ROWS, Batch
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import Samples, count_content_kinds, report_blocks
 from tokenmill.data.column_bypass import ColumnBypass, ColumnFilter
@@ -63,7 +63,6 @@ def run_blocks(
     sources = SourceCounts()
 
     pieces = pieces_of(task, reader.input)
-    max_documents = MAX_BATCH_DOCUMENTS if all(block.takes_batches for block in pipeline) else 1
 
     with contextlib.ExitStack() as stack:
         # Open the outputs for the kept and the dropped documents.
@@ -84,9 +83,10 @@ def run_blocks(
         if len(pipeline) == 1 and isinstance(pipeline[0], ColumnFilter) and kept_writer is not None:
             account.parse_flat_lines = parse_flat_lines if kept_writer.takes_batches else None
             bypass = ColumnBypass(pipeline[0], kept_writer, rejected_writer, samples, sources)
-            columns = read_lazily(pieces, reader, account, max_documents=max_documents)
+            columns = read_lazily(pieces, reader, account, max_documents=MAX_COLUMN_ROWS)
             batches = bypass.divert(sources.count_read(columns))
         else:
+            max_documents = MAX_BATCH_DOCUMENTS if all(block.takes_batches for block in pipeline) else 1
             batches = sources.count_read(read_batches(pieces, reader, account, max_documents=max_documents))
         for batch in _chain_blocks(task, pipeline, batches, rejected):
             kept.write(batch)

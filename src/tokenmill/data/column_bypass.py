@@ -7,18 +7,19 @@ For a table of short texts, building and counting the documents would cost more 
 and counters are the same on both paths.
 """
 
-import operator
 import time
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 from tokenmill.data.batches import Batch
 from tokenmill.data.block_report import Samples
-from tokenmill.data.column_lines import dump_columns
+from tokenmill.data.column_lines import build_stored_metadata, dump_columns
 from tokenmill.data.document import Document
-from tokenmill.data.document_columns import DocumentColumns, list_records
+from tokenmill.data.document_columns import Columns, DocumentColumns
 from tokenmill.data.document_sources import SourceCounts
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.packed_texts import pack_texts
@@ -26,14 +27,14 @@ from tokenmill.data.text.prose import KINDS_KEY
 from tokenmill.data.writers import PortWriter
 
 
-class RowVerdict(NamedTuple):
-    """A filter's decision about one row of a batch."""
+class RowsVerdict(NamedTuple):
+    """A filter's decision about some rows of a batch."""
 
-    row: int
-    annotations: dict[str, Any]
-    """The values to add to the row's metadata."""
+    rows: NDArray[np.intp]
+    annotations: Columns
+    """For each key to add to the rows' metadata, a column with the values of these rows."""
     reason: str | None
-    """The reason for dropping the row, or None to keep it."""
+    """The reason for dropping the rows, or None to keep them."""
 
 
 class ColumnFilter(Filter):
@@ -42,8 +43,8 @@ class ColumnFilter(Filter):
     annotated_keys: tuple[str, ...] = ()
     """The metadata keys that the filter may add."""
 
-    def judge_columns(self, rows: DocumentColumns) -> list[RowVerdict]:
-        """Decide as ``judge`` would, and return the verdicts in order. Other rows are kept unchanged."""
+    def judge_columns(self, rows: DocumentColumns) -> list[RowsVerdict]:
+        """Decide as ``judge`` would, about each row at most once. The other rows are kept unchanged."""
         raise NotImplementedError
 
 
@@ -94,41 +95,48 @@ class ColumnBypass:
         verdicts = self._block.judge_columns(rows)
         tally.seconds += time.thread_time() - started
 
-        # Rows without metadata share one empty dict, so a row's dict is replaced and never changed.
-        records = list_records(rows.metadata, len(rows)) if rows.metadata else [{}] * len(rows)
-        is_kept = [True] * len(rows)
-        for row, annotations, reason in verdicts:
-            if reason is None:
-                records[row] = records[row] | annotations
-            else:
-                records[row] = {
-                    **records[row],
-                    **annotations,
-                    "rejected_by": self._block.name,
-                    "reason": reason,
-                }
-                is_kept[row] = False
-        rows = replace(rows, texts=texts, metadata={"metadata": records})
-        kept = rows.select(is_kept)
-        dropped = rows.select(list(map(operator.not_, is_kept)))
+        records = build_stored_metadata(rows, rows.metadata, len(rows))
+        is_kept = np.ones(len(rows), np.bool_)
+        for verdict in verdicts:
+            for row, record in zip(verdict.rows.tolist(), self._annotate(rows, verdict), strict=True):
+                records[row] = record
+            is_kept[verdict.rows] = verdict.reason is None
+        stored = replace(rows, texts=texts, metadata={"metadata": records})
+        kept = stored.select(is_kept.tolist())
         self._kept.write_lines(dump_columns(kept))
         if self._rejected is not None:
-            self._rejected.write_lines(dump_columns(dropped))
+            self._rejected.write_lines(dump_columns(stored.select((~is_kept).tolist())))
 
         self._sources.add_batch("kept", kept)
         tally.documents_in += len(rows)
         tally.documents_out += len(kept)
         tally.bytes_in += int(texts.sizes.sum())
         tally.bytes_out += int(pack_texts(kept.texts).sizes.sum())
-        self._record_drops(dropped, [reason for _, _, reason in verdicts if reason is not None])
+        self._record_drops(rows, verdicts)
 
-    def _record_drops(self, dropped: DocumentColumns, reasons: Sequence[str]) -> None:
+    def _annotate(self, rows: DocumentColumns, verdict: RowsVerdict) -> list[object]:
+        """Return the metadata to store for the rows of a verdict."""
+        indices = verdict.rows.tolist()
+        columns: dict[str, Sequence[object]] = {
+            name: [column[row] for row in indices] for name, column in rows.metadata.items()
+        }
+        columns |= verdict.annotations
+        if verdict.reason is not None:
+            columns["rejected_by"] = [self._block.name] * len(indices)
+            columns["reason"] = [verdict.reason] * len(indices)
+        return build_stored_metadata(rows, columns, len(indices))
+
+    def _record_drops(self, rows: DocumentColumns, verdicts: Sequence[RowsVerdict]) -> None:
         """Count the dropped rows by reason, and offer them to the report while it lacks examples."""
         block = self._block
-        counts = Counter(reasons)
-        for reason, count in counts.items():
-            block.tally.dropped[reason] = block.tally.dropped.get(reason, 0) + count
-            self._sources.add(f"rejected/{block.name}/{reason}", dropped.source, count)
-        if any(self._samples.needs_rejected(block.name, reason) for reason in counts):
-            for document, reason in zip(dropped, reasons, strict=True):
-                self._samples.reject(document, block.name, reason)
+        examples = []
+        for indices, _, reason in verdicts:
+            if reason is None:
+                continue
+            block.tally.dropped[reason] = block.tally.dropped.get(reason, 0) + len(indices)
+            self._sources.add(f"rejected/{block.name}/{reason}", rows.source, len(indices))
+            if self._samples.needs_rejected(block.name, reason):
+                examples += [(row, reason) for row in indices.tolist()]
+        for row, reason in sorted(examples):
+            if self._samples.needs_rejected(block.name, reason):
+                self._samples.reject(rows[row], block.name, reason)

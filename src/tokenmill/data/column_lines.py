@@ -12,7 +12,7 @@ import orjson
 from tokenmill.base.jit import compiled_inline, compiled_inner, compiled_lean
 from tokenmill.base.jit.arrays import append_to
 from tokenmill.data.document import add_origin, build_origin
-from tokenmill.data.document_columns import DocumentColumns
+from tokenmill.data.document_columns import Columns, DocumentColumns
 from tokenmill.data.formats.flat_lines import needs_escape
 from tokenmill.data.packed_texts import Bytes, Offsets, pack_texts
 
@@ -30,17 +30,26 @@ _ESCAPES = np.array([list(text.ljust(_MAX_ESCAPE_BYTES)) for text in _ESCAPE_TEX
 _ESCAPE_SIZES = np.array([len(text) for text in _ESCAPE_TEXTS], np.int64)
 
 
+def build_stored_metadata(rows: DocumentColumns, columns: Columns, num_records: int) -> list[object]:
+    """Return the metadata to store for some of the rows: a record of ``columns``, and the rows' origin."""
+    origin = build_origin(rows.row_layout, rows.source)
+    if not columns:
+        return [orjson.Fragment(orjson.dumps(origin))] * num_records
+    template = add_origin(dict.fromkeys(columns), origin, rows.row_layout)  # it has the order of the keys
+    records = [template.copy() for _ in range(num_records)]
+    for name in columns.keys() - origin.keys():
+        for record, cell in zip(records, columns[name], strict=True):
+            record[name] = cell
+    return list(records)
+
+
 def dump_columns(rows: DocumentColumns) -> memoryview:
-    """Return the JSON lines of rows that have the single metadata column ``metadata``.
+    """Return the JSON lines of rows whose column ``metadata`` comes from ``build_stored_metadata``.
 
     The reader must have checked that JSON can hold the rows.
     """
     records = rows.metadata["metadata"]
-    layout = rows.row_layout
-    option = orjson.OPT_SORT_KEYS if layout is None else 0
-    if origin := build_origin(layout, rows.source):
-        only_origin = orjson.Fragment(orjson.dumps(origin))
-        records = [add_origin(record, origin, layout) if record else only_origin for record in records]
+    option = orjson.OPT_SORT_KEYS if rows.row_layout is None else 0
     values = np.frombuffer(_dump_in_lines(rows.ids, records, rows.urls, option), np.uint8)
     value_ends = np.flatnonzero(values == 0x0A)
     texts = pack_texts(rows.texts)

@@ -73,7 +73,6 @@ def pack_texts(texts: Sequence[str | bytes]) -> PackedTexts:
     return PackedTexts(np.frombuffer(b"".join(encoded), np.uint8), ends)
 
 
-def list_lengths(texts: Sequence[str]) -> list[int]:
+def measure_lengths(texts: Sequence[str]) -> Offsets:
     """Return the length of each text: in bytes if the texts are packed, and otherwise in characters."""
-    lengths: list[int] = texts.sizes.tolist() if type(texts) is PackedTexts else list(map(len, texts))
-    return lengths
+    return texts.sizes if type(texts) is PackedTexts else np.fromiter(map(len, texts), np.int64, len(texts))

@@ -17,7 +17,6 @@ import io
 import itertools
 import os
 import pkgutil
-from array import array
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import BinaryIO, cast, get_args
@@ -345,9 +344,9 @@ def _check_ids(
 
     This takes 8 bytes of memory per document.
     """
-    id_hashes = array("q")
+    id_hashes = bytearray()
     for batch in batches:
-        id_hashes.fromlist(list(map(hash, list_field(batch, "id"))))
+        id_hashes += np.fromiter(map(hash, list_field(batch, "id")), np.int64, len(batch)).data
         yield batch
     ordered = np.sort(np.frombuffer(id_hashes, np.int64))  # much faster than the hash table of np.unique
     num_duplicates = int(np.count_nonzero(ordered[1:] == ordered[:-1]))

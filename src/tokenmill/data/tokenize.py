@@ -39,7 +39,7 @@ from tokenmill.data.heldout import (
     without_heldout_copies,
 )
 from tokenmill.data.loss_spans import label_mask
-from tokenmill.data.packed_texts import list_lengths
+from tokenmill.data.packed_texts import measure_lengths
 from tokenmill.data.readers import ReaderConfig, read_lazily
 from tokenmill.data.removal_rules.later_jobs import without_removed
 from tokenmill.data.source_names import are_files_sources, group_by_source
@@ -499,12 +499,12 @@ def _encode_batches(
 def _without_empty_texts(batches: Iterator[Sequence[Document]], task: Task) -> Iterator[Sequence[Document]]:
     """Yield the batches without the documents whose text is empty, and count those documents."""
     for batch in batches:
-        lengths = list_lengths(list_field(batch, "text"))
-        if all(lengths):
+        lengths = measure_lengths(list_field(batch, "text"))
+        if lengths.all():
             yield batch
             continue
-        task.counters.add("empty_texts_left_out", lengths.count(0))
-        has_text = [length > 0 for length in lengths]
+        has_text = (lengths > 0).tolist()
+        task.counters.add("empty_texts_left_out", has_text.count(False))
         if not any(has_text):
             continue
         if isinstance(batch, DocumentColumns):

@@ -10,7 +10,6 @@ import itertools
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,16 +19,16 @@ from tokenmill.data.batches import Batch
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import excerpt
 from tokenmill.data.block_runner import run_blocks
-from tokenmill.data.column_bypass import ColumnFilter, RowVerdict
+from tokenmill.data.column_bypass import ColumnFilter, RowsVerdict
 from tokenmill.data.dedup import lines, workloads
-from tokenmill.data.dedup.check.records import SIMILARITY_SCALE, read_records
+from tokenmill.data.dedup.check.records import SIMILARITY_SCALE, read_records, take_strings
 from tokenmill.data.dedup.order import list_keys
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES, Marks
 from tokenmill.data.dedup.tables import list_key_ranges, rows_of_files
 from tokenmill.data.document import Document
-from tokenmill.data.document_columns import DocumentColumns
-from tokenmill.data.packed_texts import list_lengths
+from tokenmill.data.document_columns import Columns, DocumentColumns
+from tokenmill.data.packed_texts import PackedTexts, measure_lengths
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.job import Task
@@ -42,6 +41,8 @@ _MAX_PAIRS_SHOWN = 8
 _MAX_REMEMBERED = 2000  # excerpts of each kind that wait for their partner in an example pair
 _MAX_DOMAINS = 50
 _NO_DOMAIN = "(no domain)"
+_HAS_SURVIVOR_ID = 1
+"""A flag beside ``SURVIVES`` and ``EARLIER``: the id of the member's survivor is known."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,15 +92,18 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
 
     annotated_keys = ("cluster_id", "cluster_size", "duplicate_of", "duplicate_similarity")
 
-    def __init__(self, rows: Rows, survivor_ids: Sequence[str] | None = None) -> None:
+    def __init__(self, rows: Rows, survivor_ids: PackedTexts | None = None) -> None:
         super().__init__("dedup")
         self._rows = rows
         self._survivor_ids = survivor_ids
         self._keys = np.ascontiguousarray(rows[:, 0], np.uint64)
+        self._flags = rows[:, 2] & np.uint64(SURVIVES | EARLIER)
+        if survivor_ids is not None:
+            self._flags[survivor_ids.sizes > 0] |= np.uint64(_HAS_SURVIVOR_ID)
         self._kept: dict[int, str] = {}  # cluster -> excerpt of its survivor
         self._waiting: dict[int, str] = {}  # cluster -> excerpt of a dropped member
         self._pairs: list[list[str]] = []  # examples for the report: [kept, dropped]
-        self._sizes: dict[int, int] = {}  # cluster size -> number of survivors
+        self._sizes: Counter[int] = Counter()  # cluster size -> number of survivors
         self._read_by_domain: defaultdict[str, int] = defaultdict(int)
         self._dropped_by_domain: defaultdict[str, int] = defaultdict(int)
 
@@ -109,24 +113,26 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
         self._count(itertools.compress(batch, (~is_member).tolist()))
         return list(itertools.compress(batch, is_member.tolist()))
 
-    def judge_columns(self, rows: DocumentColumns) -> list[RowVerdict]:
-        """Count all rows, and return a verdict for each member of a cluster."""
-        for url, count in Counter(rows.urls).items():
+    def judge_columns(self, rows: DocumentColumns) -> list[RowsVerdict]:
+        """Count all rows, and return the verdicts about the members of clusters."""
+        for url, count in (Counter(rows.urls) if any(rows.urls) else {"": len(rows)}).items():
             self._read_by_domain[domain_of(url)] += count
         if rows.row_layout is not None and rows.row_layout.is_whole:
             self.tally.event("rows", len(rows))
-            if num_empty := list_lengths(rows.texts).count(0):
+            if num_empty := int(np.count_nonzero(measure_lengths(rows.texts) == 0)):
                 self.tally.event("rows_without_text", num_empty)
         is_member, members = self._find_members(list_keys(rows))
+        member_rows = np.flatnonzero(is_member)
+        if len(self._pairs) < _MAX_PAIRS_SHOWN:
+            self._remember_rows(rows, member_rows, members)
+
+        member_flags = self._flags[members]
         verdicts = []
-        for row, member, values in zip(
-            np.flatnonzero(is_member).tolist(), members.tolist(), self._rows[members].tolist(), strict=True
-        ):
-            cluster = values[1]
-            annotations, reason = self._judge_member(member, values, rows.urls[row])
-            if self._needs_excerpt(cluster, reason):
-                self._remember(cluster, reason, Document(rows.ids[row], rows.texts[row], rows.urls[row]))
-            verdicts.append(RowVerdict(row, annotations, reason))
+        for flags in sorted(set(member_flags.tolist())):
+            is_alike = member_flags == flags
+            urls = map(rows.urls.__getitem__, member_rows[is_alike].tolist())
+            annotations = self._judge_alike(members[is_alike], flags, urls)
+            verdicts.append(RowsVerdict(member_rows[is_alike], annotations, _name_reason(flags)))
         return verdicts
 
     def _find_members(self, keys: Rows) -> tuple[Marks, NDArray[np.intp]]:
@@ -154,32 +160,46 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
         row = bisect.bisect_right(keys, document.key) - 1
         if row < 0 or keys[row] != document.key:
             return None
-        values = self._rows[row].tolist()
-        cluster = values[1]
-        annotations, reason = self._judge_member(row, values, document.url)
-        document.annotate(annotations)
+        flags = self._flags.item(row)
+        annotations = self._judge_alike(np.array([row]), flags, [document.url])
+        document.annotate({name: column[0] for name, column in annotations.items()})
+        cluster = self._rows.item(row, 1)
+        reason = _name_reason(flags)
         if self._needs_excerpt(cluster, reason):
             self._remember(cluster, reason, document)
         return reason
 
-    def _judge_member(self, index: int, values: list[int], url: str) -> tuple[dict[str, Any], str | None]:
-        """Count a cluster's member, and return its annotations and its drop reason, if any.
+    def _judge_alike(self, members: NDArray[np.intp], flags: int, urls: Iterable[str]) -> Columns:
+        """Count members with equal flags, and return their annotations.
 
-        ``values`` is the member's row of the clusters' table, and ``index`` is the index of that row.
+        ``members`` has their indices in the clusters' table.
         """
-        cluster = values[1]
-        size_and_flags = values[2]
-        size = size_and_flags & SIZE
-        annotations = {"cluster_id": f"{cluster:016x}", "cluster_size": size}
-        if size_and_flags & SURVIVES:
-            self._sizes[size] = self._sizes.get(size, 0) + 1
-            return annotations, None
+        _, clusters, sizes_and_flags, *similarities = self._rows.take(members, axis=0).T.tolist()
+        sizes = [size_and_flags & SIZE for size_and_flags in sizes_and_flags]
+        annotations: dict[str, Sequence[object]] = {
+            "cluster_id": [cluster.to_bytes(8, "big").hex() for cluster in clusters],
+            "cluster_size": sizes,
+        }
+        if flags & SURVIVES:
+            self._sizes.update(sizes)
+            return annotations
         if self._survivor_ids is not None:
-            if survivor_id := self._survivor_ids[index]:
-                annotations["duplicate_of"] = survivor_id
-            annotations["duplicate_similarity"] = values[3] / SIMILARITY_SCALE
-        self._dropped_by_domain[domain_of(url) if url else _NO_DOMAIN] += 1
-        return annotations, "duplicate_of_earlier" if size_and_flags & EARLIER else "duplicate"
+            if flags & _HAS_SURVIVOR_ID:
+                annotations["duplicate_of"] = list(take_strings(self._survivor_ids, members))
+            annotations["duplicate_similarity"] = [value / SIMILARITY_SCALE for value in similarities[0]]
+        for url in urls:
+            self._dropped_by_domain[domain_of(url) if url else _NO_DOMAIN] += 1
+        return annotations
+
+    def _remember_rows(
+        self, rows: DocumentColumns, indices: NDArray[np.intp], members: NDArray[np.intp]
+    ) -> None:
+        """Save the excerpts that are needed of the rows at ``indices``, which are the given members."""
+        clusters = self._rows[members, 1].tolist()
+        reasons = map(_name_reason, self._flags[members].tolist())
+        for row, cluster, reason in zip(indices.tolist(), clusters, reasons, strict=True):
+            if self._needs_excerpt(cluster, reason):
+                self._remember(cluster, reason, Document(rows.ids[row], rows.texts[row], rows.urls[row]))
 
     def _needs_excerpt(self, cluster: int, reason: str | None) -> bool:
         """Return whether a member with this drop reason could become part of another example pair."""
@@ -210,6 +230,13 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
             report.bars("Survivors by documents of their cluster", unit="survivors", rows=rows)
         if self._pairs:
             report.table("Duplicates side by side", columns=["kept", "dropped"], rows=self._pairs)
+
+
+def _name_reason(flags: int) -> str | None:
+    """Return the reason for dropping a member with these flags, or None for a survivor."""
+    if flags & SURVIVES:
+        return None
+    return "duplicate_of_earlier" if flags & EARLIER else "duplicate"
 
 
 def domain_of(url: str) -> str:

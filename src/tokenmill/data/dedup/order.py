@@ -7,10 +7,11 @@ The rows of a user's table are an exception: without a priority the first row su
 ``drop_duplicates``.
 """
 
+import io
 import math
 import struct
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import blake2b
@@ -103,16 +104,23 @@ def content_hash(data: Bytes) -> tuple[int, int]:
 
 
 def hash_contents(texts: PackedTexts) -> Rows:
-    """Return the ``content_hash`` of each text, as an array of shape [texts, 2]."""
-    data = texts.data.tobytes()  # slices of bytes are quicker to make and to hash than those of a memoryview
-    spans = zip(texts.starts.tolist(), texts.ends.tolist(), strict=True)
-    return _hash_all([data[start:end] for start, end in spans], num_words=2)
+    """Return the ``content_hash`` of texts without gaps between them, as an array of shape [texts, 2]."""
+    sizes = texts.sizes
+    assert sizes.sum() == len(texts.data)
+    # A stream cuts the texts out faster than slices do.
+    return _hash_all(map(io.BytesIO(texts.data.data).read, sizes.tolist()), num_words=2)
 
 
 def hash_names(documents: Sequence[Document]) -> Rows:
     """Return a 64-bit hash of each document's id and URL, as an array of shape [documents, 1]."""
-    fields = zip(list_field(documents, "id"), list_field(documents, "url"), strict=True)
-    names = [f"{document_id}\0{url}" for document_id, url in fields]
+    ids = list_field(documents, "id")
+    urls = list_field(documents, "url")
+    if type(documents) is DocumentColumns and not any(urls):
+        # All names are encoded at once, unless an id has a line end.
+        encoded = "\0\n".join([*ids, ""]).encode("utf-8", "surrogatepass").split(b"\n")[:-1]
+        if len(encoded) == len(ids):
+            return _hash_all(encoded, num_words=1)
+    names = [f"{document_id}\0{url}" for document_id, url in zip(ids, urls, strict=True)]
     try:
         encoded = list(map(str.encode, names))  # this is much faster without further arguments
     except UnicodeEncodeError:
@@ -120,7 +128,7 @@ def hash_names(documents: Sequence[Document]) -> Rows:
     return _hash_all(encoded, num_words=1)
 
 
-def _hash_all(messages: Sequence[bytes], num_words: int) -> Rows:
+def _hash_all(messages: Iterable[bytes], num_words: int) -> Rows:
     """Return the BLAKE2b digests as little-endian words, in an array of shape [messages, num_words]."""
     new_state = blake2b(digest_size=8 * num_words).copy  # a copy is faster than parsing the arguments again
     digests = []
@@ -140,7 +148,10 @@ def hash_name(document: Document) -> int:
 def list_keys(documents: Sequence[Document]) -> Rows:
     """Return the ``key`` of all documents, without building those that are kept as columns."""
     if type(documents) is DocumentColumns:
-        positions = np.fromiter(documents.positions, np.uint64, len(documents))
+        if isinstance(rows := documents.positions, range):
+            positions = np.arange(rows.start, rows.stop, rows.step, np.uint64)
+        else:
+            positions = np.fromiter(rows, np.uint64, len(rows))
         assert (positions < first_key(1)).all()
         return positions | np.uint64(first_key(documents.file_index))
     return np.frombuffer(array("Q", [document.key for document in documents]), np.uint64)

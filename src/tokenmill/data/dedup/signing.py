@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill import storage
+from tokenmill.data.batches import MAX_COLUMN_ROWS
 from tokenmill.data.dedup.order import PriorityConfig, SortKeys, hash_contents, runs_of
 from tokenmill.data.dedup.signatures import Band, Rows, SignatureFile, Signatures, SystemPrompts
 from tokenmill.data.document import Document
@@ -27,7 +28,6 @@ from tokenmill.data.text.plain import encode_plain_forms
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.ledger import open_job_folder
 
-_FIRST_ROWS = 1024
 _MAX_SINGLE_SHARE = 0.1
 """If more of a batch's documents are needed, building all from their columns is faster than one by one."""
 
@@ -54,30 +54,6 @@ class Hasher(Protocol):
         """
 
 
-class HashTable:
-    """Growable array with ``width`` hashes per document."""
-
-    def __init__(self, width: int) -> None:
-        self._rows = np.empty((_FIRST_ROWS, width), np.uint64)
-
-    def row(self, index: int) -> Rows:
-        """Return the writable row at an index, growing the table if needed."""
-        row: Rows = self.reserve(index, 1)[0]
-        return row
-
-    def reserve(self, first: int, count: int) -> Rows:
-        """Return ``count`` writable rows from the index ``first`` on, growing the table if needed."""
-        if first + count > len(self._rows):
-            grown = np.empty((2 * (first + count), self._rows.shape[1]), np.uint64)
-            grown[: len(self._rows)] = self._rows
-            self._rows = grown
-        return self._rows[first : first + count]
-
-    def rows(self, count: int) -> Rows:
-        """Return the first ``count`` rows."""
-        return self._rows[:count]
-
-
 def sign_pieces(
     task: Task, pieces: Sequence[Piece], reader: ReaderConfig, hasher: Hasher, priority: PriorityConfig
 ) -> Signatures:
@@ -89,7 +65,9 @@ def sign_pieces(
     keep_rows(task, account, selecting=reader)
     if hasattr(hasher, "hash_batch"):  # other hashers need the documents
         account.parse_flat_lines = parse_flat_lines
-    table = HashTable(hasher.num_bands * (2 if hasher.has_checks else 1))
+    width = hasher.num_bands * (2 if hasher.has_checks else 1)
+    # Each batch's hashes are transposed while they are in the processor's cache, since bands are sorted.
+    blocks = [np.empty((width, 0), np.uint64)]
     sort_keys = SortKeys(priority)
     ends: list[int] = []
     compares_text = task.job.config.get("by") not in ("id", "url")
@@ -102,27 +80,29 @@ def sign_pieces(
 
     def sign(batch: Sequence[Document]) -> int:
         """Add a batch's documents to the tables, and return how many had nothing to hash."""
-        hashes = table.reserve(len(sort_keys), len(batch))
+        hashes = np.empty((len(batch), width), np.uint64)
         text_hashes, is_hashed = _hash_batch(hasher, batch, hashes)
         if compares_text:
             other_content.add_to_hashes(batch, hashes)
-        if is_hashed.all():
-            sort_keys.extend(batch, text_hashes[:, 0])
-            return 0
-        hashed = list(itertools.compress(batch, is_hashed.tolist()))
-        # Move the hashed documents' rows to the front. The next batch overwrites the rows after them.
-        hashes[: len(hashed)] = hashes[is_hashed]
-        sort_keys.extend(hashed, text_hashes[is_hashed, 0])
+        hashed = batch
+        if not is_hashed.all():
+            hashed = list(itertools.compress(batch, is_hashed.tolist()))
+            hashes = hashes[is_hashed]
+            text_hashes = text_hashes[is_hashed]
+        sort_keys.extend(hashed, text_hashes[:, 0])
+        blocks.append(hashes.T.copy())
         return len(batch) - len(hashed)
 
-    batches = read_lazily(track_pieces(), reader, account)
+    batches = read_lazily(track_pieces(), reader, account, max_documents=MAX_COLUMN_ROWS)
     num_skipped = sum(count for _, count in DocumentGuard(task, "hashing").batches(batches, sign))
     report_reading(task, account)
     task.counters.add("signatures/documents", len(sort_keys))
     task.counters.add(f"signatures/{hasher.unhashed}", num_skipped)
     if priority.by:
         task.counters.add("signatures/without_priority", sort_keys.without_priority)
-    signatures = sort_signatures(hasher, table.rows(len(sort_keys)), sort_keys.rows(), ends)
+    all_hashes = np.concatenate(blocks, axis=1).T
+    blocks.clear()
+    signatures = sort_signatures(hasher, all_hashes, sort_keys.rows(), ends)
     return replace(signatures, system_prompts=other_content.system_prompts)
 
 
@@ -188,8 +168,8 @@ def _find_rule_of_job(task: Task) -> SystemPrompts:
     return SystemPrompts.HASHED
 
 
-def _order_stably(column: Rows) -> NDArray[np.intp]:
-    """Return a stable ``argsort`` of hashes, faster than NumPy's own.
+def _sort_stably(column: Rows) -> tuple[Rows, NDArray[np.intp]]:
+    """Return the sorted hashes and their stable ``argsort``, faster than NumPy's own.
 
     NumPy sorts numbers much faster than indices. So each hash gets its index in place of its lowest bits, and
     these numbers are sorted. That misplaces only the rare hashes that differ in nothing but those bits.
@@ -200,10 +180,11 @@ def _order_stably(column: Rows) -> NDArray[np.intp]:
     packed.sort()
     packed &= index_mask
     order = packed.view(np.intp)
-    hashes = column[order]
+    hashes = column.take(order)
     if (hashes[1:] < hashes[:-1]).any():
-        return order[np.argsort(hashes, kind="stable")]  # quick, since the hashes are almost sorted
-    return order
+        correction = np.argsort(hashes, kind="stable")  # quick, since the hashes are almost sorted
+        return hashes[correction], order[correction]
+    return hashes, order
 
 
 def sort_signatures(hasher: Hasher, hashes: Rows, documents: Rows, ends: Sequence[int]) -> Signatures:
@@ -224,9 +205,8 @@ def sort_signatures(hasher: Hasher, hashes: Rows, documents: Rows, ends: Sequenc
         start = end
     bands = []
     for band in range(hasher.num_bands):
-        column = np.ascontiguousarray(hashes[:, band])
-        order = _order_stably(column)  # equal hashes stay in the order of their keys, on any processor
-        column = column[order]
+        # Equal hashes stay in the order of their keys, on any processor.
+        column, order = _sort_stably(hashes[:, band])
         checks = hashes[order, hasher.num_bands + band] if hasher.has_checks else column
         bands.append(Band(hashes=column, checks=checks, numbers=order.astype(np.uint32)))
     runs = runs_of(documents[:, 0], ends)

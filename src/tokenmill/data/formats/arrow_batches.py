@@ -17,10 +17,14 @@ _MAX_STEP_ROWS = 256
 """Maximum number of rows that are decoded at once. Smaller steps would slow down files of short rows."""
 
 
-def read_group_batches(table: Any, index: int, columns: Sequence[str]) -> Iterator[Any]:
-    """Yield the batches of the row group ``index`` of a ``ParquetFile``."""
+def read_group_batches(table: Any, index: int, columns: Sequence[str], wanted_rows: int = 0) -> Iterator[Any]:
+    """Yield the batches of the row group ``index`` of a ``ParquetFile``.
+
+    ``wanted_rows`` is the size of the job's own batches.
+    """
     group = table.metadata.row_group(index)
-    max_rows = _count_fitting_rows(group.num_rows, group.total_byte_size)
+    row_limit = _limit_rows(table.schema_arrow, wanted_rows)
+    max_rows = min(row_limit, _count_fitting_rows(group.num_rows, group.total_byte_size))
     steps = []
     num_rows = 0
     num_bytes = 0
@@ -33,31 +37,43 @@ def read_group_batches(table: Any, index: int, columns: Sequence[str]) -> Iterat
         num_rows += step.num_rows
         num_bytes += step_bytes
         if num_rows >= max_rows or num_bytes >= _MAX_BATCH_BYTES:
-            yield from _join_steps(steps)
+            yield from _join_steps(steps, row_limit)
             steps = []
             num_rows = 0
             num_bytes = 0
         fitting_rows = _count_fitting_rows(step.num_rows, step_bytes)
         table.reader.set_batch_size(min(_MAX_STEP_ROWS, max_rows - num_rows, fitting_rows))
-    yield from _join_steps(steps)
+    yield from _join_steps(steps, row_limit)
+
+
+def _limit_rows(schema: Any, wanted_rows: int) -> int:
+    """Return the maximum number of rows in a batch.
+
+    The stored ``RowLayout`` of floats and bytes depends on the other rows of their batch. So that outputs can
+    be reproduced, such tables have the same batches in every job.
+    """
+    described = " ".join(map(str, schema.types))
+    if any(name in described for name in ("float", "double", "binary")):
+        return _MAX_ROWS
+    return max(_MAX_ROWS, wanted_rows)
 
 
 def _count_fitting_rows(num_rows: int, num_bytes: int) -> int:
     """Return the number of rows for a batch, given the size of some rows."""
-    return max(1, min(_MAX_ROWS, _BATCH_BYTES * num_rows // max(1, num_bytes)))
+    return max(1, _BATCH_BYTES * num_rows // max(1, num_bytes))
 
 
-def _join_steps(steps: Sequence[Any]) -> Iterator[Any]:
+def _join_steps(steps: Sequence[Any], max_rows: int) -> Iterator[Any]:
     if len(steps) > 1:
         steps = optional("pyarrow", "reading tables").Table.from_batches(steps).combine_chunks().to_batches()
     for batch in steps:
-        yield from cut_batch(batch)
+        yield from cut_batch(batch, max_rows)
 
 
-def cut_batch(batch: Any) -> Iterator[Any]:
+def cut_batch(batch: Any, max_rows: int = _MAX_ROWS) -> Iterator[Any]:
     """Yield slices of a valid record batch, each of which is one row or within ``_MAX_BATCH_BYTES``."""
-    for start in range(0, batch.num_rows, _MAX_ROWS):
-        yield from _halve(batch.slice(start, _MAX_ROWS))
+    for start in range(0, batch.num_rows, max_rows):
+        yield from _halve(batch.slice(start, max_rows))
 
 
 def _halve(batch: Any) -> Iterator[Any]:

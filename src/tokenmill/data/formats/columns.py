@@ -247,7 +247,7 @@ def _read_row_group(
     end_row = row + table.metadata.row_group(index).num_rows
     columns = _select_columns(table.schema_arrow.names, source)
     try:
-        for batch in read_group_batches(table, index, columns):
+        for batch in read_group_batches(table, index, columns, source.max_column_rows):
             yield from _build_documents(batch, row, source)
             row += batch.num_rows
     except _list_arrow_errors() as error:

@@ -277,7 +277,7 @@ def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[R
     """
     parse_flat_lines = source.account.parse_flat_lines
     if parse_flat_lines:
-        batches = _join_small_batches(batches)
+        batches = _join_small_batches(batches, max(MAX_BATCH_DOCUMENTS, source.max_column_rows))
     for positions, lines in batches:
         records = parse_flat_lines(lines, source.config.text_key) if parse_flat_lines else None
         if records is not None:
@@ -299,8 +299,8 @@ def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[R
             start = end + 1
 
 
-def _join_small_batches(batches: Iterator[LineBatch]) -> Iterator[LineBatch]:
-    """Join batches of long lines, since a few dozen texts in UTF-8 cost less than the Python around them."""
+def _join_small_batches(batches: Iterator[LineBatch], max_lines: int) -> Iterator[LineBatch]:
+    """Join batches up to ``max_lines``, since a few texts in UTF-8 cost less than the Python around them."""
     waiting: list[LineBatch] = []
     num_lines = 0
     num_bytes = 0
@@ -309,7 +309,8 @@ def _join_small_batches(batches: Iterator[LineBatch]) -> Iterator[LineBatch]:
             waiting.append(batch)
             num_lines += len(batch.lines)
             num_bytes += sum(map(len, batch.lines.parts))
-            if num_lines >= MAX_BATCH_DOCUMENTS or num_bytes >= _JOINED_BYTES:
+            # The next batch probably has as many lines as this one.
+            if num_lines + len(batch.lines) > max_lines or num_bytes >= _JOINED_BYTES:
                 yield concatenate_batches(waiting)
                 waiting = []
                 num_lines = 0

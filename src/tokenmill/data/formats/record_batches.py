@@ -17,7 +17,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import Columns, DocumentColumns, ReadItem
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.text_cells import is_conversation
-from tokenmill.data.packed_texts import PackedTexts, list_lengths
+from tokenmill.data.packed_texts import PackedTexts, measure_lengths
 from tokenmill.data.row_layout import LAYOUT_KEY
 
 MIN_RECORDS = 8
@@ -100,7 +100,7 @@ def _has_plain_ids(ids: Sequence[Any]) -> bool:
 def _has_plain_texts(texts: Sequence[Any], source: ReadContext) -> bool:
     """Return whether the cells of the text column can be used as texts unchanged."""
     # A character has at most 4 bytes in UTF-8, so texts that pass this test cannot be too long.
-    if not has_only(str, texts) or 4 * max(list_lengths(texts)) > source.config.max_line_bytes:
+    if not has_only(str, texts) or 4 * measure_lengths(texts).max() > source.config.max_line_bytes:
         return False
     if not source.may_have_conversations:
         return True

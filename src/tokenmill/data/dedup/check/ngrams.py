@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.config.values import check_range
+from tokenmill.data.batches import MAX_COLUMN_ROWS
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.check.records import (
@@ -39,9 +40,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
-
-_BATCH_DOCUMENTS = 8192
-"""Most rows of a batch are only skipped, so its fixed cost matters more than in other jobs."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +97,7 @@ def read_again(task: Task, reader: ReaderConfig, *, num_wanted: int) -> Iterator
     account.parse_flat_lines = parse_flat_lines
     pieces = pieces_of(task, reader.input) if num_wanted else ()
     return read_lazily(
-        pieces, replace(reader, duplicate_ids="ignore"), account, max_documents=_BATCH_DOCUMENTS
+        pieces, replace(reader, duplicate_ids="ignore"), account, max_documents=MAX_COLUMN_ROWS
     )
 
 
