@@ -16,7 +16,7 @@ inputs:
   earlier: []
 
 options:
-  - {name: threshold, key: jobs.signatures.config.threshold, help: Jaccard similarity from which documents are duplicates.}
+  - {name: threshold, key: jobs.signatures.config.threshold, help: Lowest Jaccard similarity of duplicates.}
   - text-column
   - filter
 

@@ -34,7 +34,7 @@ options:
   - name: where
     key: jobs.where.config.blocks.where.condition
     help: Keep only the rows that meet a condition, such as "score >= 3".
-  - {name: threshold, key: jobs.clusters.config.threshold, help: Jaccard similarity from which documents are duplicates.}
+  - {name: threshold, key: jobs.clusters.config.threshold, help: Lowest Jaccard similarity of duplicates.}
   - name: remove-pii
     set: {jobs.pii.when: true}
     help: Replace e-mail addresses, phone numbers and the like in all columns. Drop documents that have them in code.

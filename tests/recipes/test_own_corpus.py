@@ -75,7 +75,7 @@ def guide(tmp_path_factory):
     page = GUIDE.read_text()
     for name, content in read_files(page).items():
         (folder / name).write_text(content)
-    commands = [command for command in read_commands(page) if "runs/january" in command]
+    commands = [command for command in read_commands(page) if "run documents -o runs/" in command]
     assert len(commands) == 2
     with contextlib.chdir(folder):
         for command in commands:
@@ -145,6 +145,17 @@ def test_recipe_without_the_cleaning_of_earlier_run_is_refused_unless_only_signa
     with pytest.raises(ConfigError, match="had PII removal, but this recipe has no such step") as caught:
         recipes.load_recipe("dedup", [data, f"inputs.earlier={guide}/runs/january"])
     recipes.load_recipe("dedup", [data, f"inputs.earlier={caught.value.fix.split()[-1]}"])
+
+
+def test_only_replacing_the_blocks_that_had_the_cleaning_lifts_the_refusal(guide, tmp_path, caplog):
+    (tmp_path / "mine.py").write_text("def judge(document):\n    return True\n")
+    blocks = f"[{{kind: lambda, function: '{tmp_path}/mine.py:judge'}}]"
+    data = f"inputs.documents={write_stories(guide / 'march.jsonl', 'a')}"
+    with_filter = [data, f"inputs.earlier={guide}/runs/january", f"jobs.custom_filter.config.blocks={blocks}"]
+    with pytest.raises(ConfigError, match="had PII removal, but this recipe has no such step"):
+        recipes.load_recipe("dedup", with_filter)
+    load_march(guide, f"jobs.pii.config.blocks={blocks}", "jobs.pii.when=true")
+    assert "had PII removal, but the blocks of this command leave it out" in caplog.text
 
 
 def test_minhash_settings_that_differ_from_earlier_run_are_refused(guide):

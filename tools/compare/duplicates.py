@@ -29,7 +29,7 @@ NUM_TASKS = 16
 TOLERANCE = 0.005
 """The regular expression leaves out rare cases, so similarities may differ a little."""
 _LETTER = r"[[\p{L}\p{M}\p{N}_]--[\p{Han}\u3041-\u30ff\p{Thai}]]"
-_PUNCTUATION = r"[[\p{Po}\p{Pi}\p{Pf}]--[#%&*/@\\§·]]"
+_PUNCTUATION = r"[[\p{Po}\p{Pi}\p{Pf}\p{Quotation_Mark}]--[#%&*/@\\§·]]"
 _WORD = regex.compile(
     rf"(?V1){_LETTER}+|[\S--{_PUNCTUATION}]|{_PUNCTUATION}(?=[0-9=(])|(?<=[0-9])!|!(?={_LETTER})"
 )

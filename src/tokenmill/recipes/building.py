@@ -16,7 +16,8 @@ from tokenmill.config.values import Place, build, load_entry, plain, unknown
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import InputFinder, check_files
 from tokenmill.recipes import given_tokenizer
-from tokenmill.recipes.draft import JobValues, RecipeDraft
+from tokenmill.recipes.corpus.released_texts import KEPT_INPUT
+from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.recipes.given_inputs.hints import describe_inputs
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, check_port, declare_kind, ports_of
@@ -48,6 +49,8 @@ def build_recipe(draft: RecipeDraft) -> Recipe:
     finder = InputFinder(
         draft.need_inputs, draft.place, _find_imported_inputs(draft), describe_inputs(draft), draft.may_read
     )
+    kept_texts = paths_of(draft.inputs.get(KEPT_INPUT))
+    finder.results |= {name: result for name, result in draft.released_texts.items() if name in kept_texts}
     inputs = {
         # Errors name the input as the user wrote it, without the prefix that a pass gave it.
         name: finder.urls(name.removeprefix(given_tokenizer.PREFIX), value)

@@ -12,7 +12,7 @@ from tokenmill.config.values import Place
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.executors.references.finder import HOME
 from tokenmill.run_folder.jobs.budget import BudgetSplit
-from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.job import Recipe, Result
 from tokenmill.run_folder.jobs.ports import is_built_in, role_of_entry
 
 JobValues = Mapping[str, Any]
@@ -34,6 +34,8 @@ class RecipeDraft:
     """Whether the inputs must exist. If not, passes skip remote inputs, unless ``is_for_estimate`` is set."""
     begun_run: str = ""
     """The URL of the run for which the recipe is loaded, if that run already exists."""
+    released_texts: Mapping[str, Result] = field(default_factory=dict)
+    """Deleted results of earlier runs that count as present; see ``recipes.corpus.released_texts``."""
     is_for_estimate: bool = False
     """Whether to read the given remote models and runs for their sizes, even without ``need_inputs``."""
     name: str = ""

@@ -32,13 +32,14 @@ from tokenmill.executors.references.finder import HOME
 from tokenmill.recipes import begun, kept_jobs
 from tokenmill.recipes.benchmarks_config import CLEAN_SCORES_JOB
 from tokenmill.recipes.building import recipe_of_run
+from tokenmill.recipes.corpus.released_texts import find_released_texts, has_read_texts
 from tokenmill.recipes.given_inputs.prompt_column import keep_prepared_questions
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.recipes.read_checkpoints import pin_read_checkpoints
 from tokenmill.recipes.robots import FOUND_INPUT
 from tokenmill.run_folder.files.paths import is_run, locate_run_file
 from tokenmill.run_folder.graph import lay_out
-from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.job import Recipe, Result
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.record.fields import RunChoices
 from tokenmill.run_folder.record.stored import read_record
@@ -226,12 +227,29 @@ def _load_with_choices(
     command: GivenRecipe, run_url: str, choices: RunChoices, *, may_omit_robots: bool
 ) -> Recipe:
     """Load a recipe with today's defaults, and apply the run's recorded choices."""
+    load = functools.partial(_load_with_texts, command, run_url, choices, may_omit_robots=may_omit_robots)
+    released_texts = find_released_texts(run_url)
+    recipe = load(released_texts)
+    return load({}) if released_texts and not has_read_texts(recipe, run_url) else recipe
+
+
+def _load_with_texts(
+    command: GivenRecipe,
+    run_url: str,
+    choices: RunChoices,
+    released_texts: Mapping[str, Result],
+    *,
+    may_omit_robots: bool,
+) -> Recipe:
+    """Load a recipe with the run's choices, as if the ``released_texts`` of earlier runs still existed."""
     overrides = command.overrides
     pinned = pin_read_checkpoints(overrides, run_url)
     begun_run = run_url if is_run(run_url) else ""
 
     def load(*more: yaml_values.Override) -> Recipe:
-        loaded = recipe_of_values(command.values, [*pinned.overrides, *more], begun_run=begun_run)
+        loaded = recipe_of_values(
+            command.values, [*pinned.overrides, *more], begun_run=begun_run, released_texts=released_texts
+        )
         recipe = pinned.restore(loaded)
         recipe = with_recorded_edits(recipe, run_url)
         recipe = begun.keep_shipped_inputs(recipe, choices.shipped_inputs, overrides, run_url)

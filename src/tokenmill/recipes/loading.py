@@ -51,7 +51,7 @@ from tokenmill.recipes.sweep.members import load_sweep
 from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
 from tokenmill.recipes.task_metrics import with_task_metrics
 from tokenmill.recipes.unused_overrides import check_unused_values
-from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.job import Recipe, Result
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
@@ -157,6 +157,7 @@ def recipe_of_values(
     sweep: Mapping[str, Any] | None = None,
     is_for_estimate: bool = False,
     begun_run: str = "",
+    released_texts: Mapping[str, Result] | None = None,
 ) -> Recipe:
     """Build a recipe from the parsed values of its file.
 
@@ -169,7 +170,9 @@ def recipe_of_values(
 
     def read(draft_overrides: Sequence[str]) -> RecipeDraft:
         draft = read_draft(values, draft_overrides, need_inputs=need_inputs)
-        return replace(draft, is_for_estimate=is_for_estimate, begun_run=begun_run)
+        return replace(
+            draft, is_for_estimate=is_for_estimate, begun_run=begun_run, released_texts=released_texts or {}
+        )
 
     recipe = (
         load_sweep(sweep_section, values, overrides, read, _finish)

@@ -1,5 +1,6 @@
 """The check of MinHash's candidates, through the recipes that get it."""
 
+import hashlib
 import itertools
 import json
 import random
@@ -9,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import regex
 from remote_inputs import invoke
 
 import tokenmill
@@ -17,6 +19,7 @@ from tokenmill.data.dedup.check.words import list_ngrams, split_words
 from tokenmill.data.inspect.page import InspectionSettings, html_of, inspect_run
 from tokenmill.data.packed_texts import pack_texts
 from tokenmill.recipes.loading import load_recipe
+from tokenmill.run_folder.reading import folders_of
 
 
 def make_words(seed: int, count: int) -> list[str]:
@@ -63,6 +66,20 @@ def test_numbers_operators_and_diacritics_count_but_case_and_punctuation_do_not(
 ) -> None:
     first, second = (split_words(pack_texts([text])).hashes.tolist() for text in (left, right))
     assert (first == second) == are_equal
+
+
+def test_no_quotation_mark_counts() -> None:
+    characters = "".join(map(chr, range(0x10000)))
+    marks = [*regex.findall(r"\p{Quotation_Mark}", characters), *"❛❜❝❞❟❠❮❯🙶🙷🙸"]
+    words = split_words(pack_texts([f"sie sagt {mark}ja{mark}" for mark in marks]))
+    assert words.hashes.tolist() == split_words(pack_texts(["sie sagt ja"])).hashes.tolist() * len(marks)
+
+
+def test_words_have_the_same_hashes_in_every_python() -> None:
+    """If this fails with a new version of Unicode, add its characters to ``_NEWER_CHARACTERS``."""
+    texts = [f"a{chr(code)}b" for code in (*range(0xD800), *range(0xE000, 0x10000))]
+    hashes = split_words(pack_texts(texts)).hashes.astype("<u8")
+    assert hashlib.sha256(hashes.tobytes()).hexdigest()[:16] == "d9803d807f8f1a5a"
 
 
 def test_near_copies_are_found_among_many_kept_rows_of_one_template() -> None:
@@ -126,6 +143,32 @@ def test_earlier_run_displaces_only_the_copies_of_what_it_kept(
     assert {pair.survivor.text for pair in inspection.pairs if pair.survivor} == set(
         old[:2] if has_texts else ()
     )
+
+
+def test_releasing_an_earlier_run_changes_only_later_runs_that_have_yet_to_read_it(tmp_path: Path) -> None:
+    page = " ".join(make_words(1, 200))
+    (tmp_path / "old.jsonl").write_text(json.dumps({"id": "old", "text": page}) + "\n")
+    new = [{"id": "copy", "text": f"{page} thanks"}, {"id": "other", "text": " ".join(make_words(2, 200))}]
+    (tmp_path / "new.jsonl").write_text("".join(json.dumps(row) + "\n" for row in new))
+
+    def run(name: str, *flags: object) -> dict[str, str]:
+        data = ("--data", tmp_path / f"{name}.jsonl", "--remove-pii")
+        result = invoke("run", "documents", *data, "-o", tmp_path / name, "--executor=local", *flags)
+        assert result.exit_code == 0, result.output
+        return {job: folder.url for job, folder in folders_of(str(tmp_path / name)).items()}
+
+    def list_survivors() -> list[str | None]:
+        dropped = tokenmill.read_documents(f"{tmp_path}/new:dedup.rejected")
+        return [document.metadata.get("duplicate_of") for document in dropped]
+
+    earlier = ("--earlier", tmp_path / "old")
+    run("old")
+    folders = run("new", *earlier)
+    run("old", "--release")
+    assert run("new", *earlier) == folders
+    assert list_survivors() == ["old"]
+    run("new", *earlier, "--set=jobs.clusters.config.priority.first=false")
+    assert list_survivors() == [None]
 
 
 @pytest.mark.parametrize(

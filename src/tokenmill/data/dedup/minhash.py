@@ -80,7 +80,7 @@ class SignaturesConfig:
     rows_per_band: int = 8
     """Number of hash functions in each band."""
     threshold: float = 0.0
-    """The Jaccard similarity from which documents are duplicates. With 0, it follows from the bands.
+    """The lowest Jaccard similarity of duplicates. With 0, it follows from the bands.
 
     Otherwise the bands and rows are chosen to fit it, with at most ``num_bands * rows_per_band`` hash
     functions.
@@ -326,7 +326,7 @@ def match_probability(jaccard: float, config: SignaturesConfig) -> float:
 
 
 def find_threshold(config: SignaturesConfig) -> float:
-    """Return the config's threshold, or else the similarity from which its bands find most pairs.
+    """Return the config's threshold, or else the similarity above which its bands find most pairs.
 
     >>> find_threshold(SignaturesConfig()), find_threshold(SignaturesConfig(num_bands=5, rows_per_band=20))
     (0.75, 0.93)

@@ -267,7 +267,8 @@ def _documents_part(inspection: Inspection, settings: InspectionSettings) -> Htm
     content = [tag("p.quiet", note), _funnel(inspection.counters), _table(inspection, shown)]
     content += [_domain(name, inspection.domains[name]) for name in shown]
     if inspection.pairs:
-        content += [tag("h3", _PAIRS_TITLE), tag("p.quiet", "These are the least similar ones.")]
+        selection = f"These are the least similar of up to {settings.most_documents:,} dropped documents."
+        content += [tag("h3", _PAIRS_TITLE), tag("p.quiet", selection)]
         content += map(_duplicate_pair, inspection.pairs)
     return join(*content, page.figure_grid(inspection.figures))
 

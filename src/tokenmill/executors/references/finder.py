@@ -233,6 +233,8 @@ class InputFinder:
 
     def _url(self, name: str, text: str, where: str, spell: FormatOption) -> str:
         """Resolve one path of an input, and raise InputError unless it has files to read."""
+        if text in self.results:
+            return text
         location = split_options(text)[0]
         options = text.removeprefix(location)
         url = pinned(input_url(location)) + options

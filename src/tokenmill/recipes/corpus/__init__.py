@@ -4,4 +4,5 @@ language          the option ``language``: language identification and quality r
 english_filters   refuses English filters that would get documents in other languages
 earlier           the input ``earlier``: deduplication against finished runs
 earlier_cleaning  gives a run the PII removal and the evaluation sets of its earlier runs
+released_texts    keeps a finished comparison with earlier texts that have been deleted since
 """

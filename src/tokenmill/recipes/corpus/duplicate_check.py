@@ -16,6 +16,7 @@ from tokenmill.data.dedup.minhash import SignaturesConfig, bands_and_rows, find_
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import input_url
 from tokenmill.recipes.corpus import earlier
+from tokenmill.recipes.corpus.released_texts import KEPT_INPUT
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.run_folder.files.paths import is_run, parse_output
 from tokenmill.run_folder.reading import folders_of
@@ -207,11 +208,11 @@ def _describe_earlier_jobs(draft: RecipeDraft, jobs: _MinHashJobs) -> dict[str, 
             "sharding": {"mode": "count"},
         }
     }
-    if earlier.KEPT_INPUT in draft.inputs:
+    if KEPT_INPUT in draft.inputs:
         options = _read_section(draft, jobs.signing, "config")
         added[f"{jobs.filtering}_earlier_ngrams"] = {
             "entry": f"{_PACKAGE}.earlier.run_ngrams",
-            "inputs": {"documents": earlier.KEPT_INPUT, "wanted": f"{links}.wanted"},
+            "inputs": {"documents": KEPT_INPUT, "wanted": f"{links}.wanted"},
             "config": {name: options[name] for name in _NGRAM_OPTIONS if name in options},
             "sharding": {"over": "documents"},
         }

@@ -30,6 +30,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.references.finder import InputFinder, input_url
 from tokenmill.recipes.code.inputs import list_by_repository
 from tokenmill.recipes.corpus.earlier_filters import refuse_forgotten_filters
+from tokenmill.recipes.corpus.released_texts import KEPT_INPUT
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.overrides import find_job_overrides
@@ -37,7 +38,7 @@ from tokenmill.recipes.run_documents import resolve_run_folder
 from tokenmill.run_folder.changes import is_unchanged
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import is_run
-from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.job import Job, Recipe, Result
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.listing.file_columns import name_single_files
 from tokenmill.run_folder.listing.input_files import short_names
@@ -56,7 +57,6 @@ TOGETHER = "tokenmill.data.dedup.minhash.run_together"
 INDEX = "tokenmill.data.dedup.minhash.run_index"
 _SAVED_INPUT = "earlier_saved_signatures"
 _UNSIGNED_INPUT = "earlier_documents"
-KEPT_INPUT = "earlier_kept_documents"
 READABLE_INPUT = "earlier_signatures_with_texts"
 UNREADABLE_INPUT = "earlier_signatures_without_texts"
 SIGNING_JOB = "earlier_signatures"
@@ -114,9 +114,11 @@ class _EarlierRun:
         """The identity of the job that wrote ``output``. It stays the same when the run is moved."""
         return str(self.folders[self.output.partition(".")[0]].record["identity"])
 
-    @property
-    def kept_result(self) -> str:
-        """The documents that the run's deduplication kept, as ``RUN:job.port``, or "" if they are gone."""
+    def find_kept_result(self, released_texts: Mapping[str, Result]) -> str:
+        """Return the documents that the deduplication kept, as ``RUN:job.port``, or "" if they are gone.
+
+        The ``released_texts`` count as present, unless their job has changed since.
+        """
         for name, folder in self.folders.items():
             job = folder.job
             if not (job.kind.is_built_in_for("dedup_filter") and self._uses_signatures(job)):
@@ -124,8 +126,12 @@ class _EarlierRun:
             port = job.config["writer"]["port"]
             outputs = (output["name"] for output in (folder.manifest() or {}).get("outputs", ()))
             has_files = any(file.startswith(f"{port}/") and file.endswith(EXTENSION) for file in outputs)
-            if has_files and port not in released_ports(folder.url):
-                return f"{self.url}:{name}.{port}"
+            result = f"{self.url}:{name}.{port}"
+            was_read = (
+                result in released_texts and released_texts[result].identity == folder.record["identity"]
+            )
+            if was_read or (has_files and port not in released_ports(folder.url)):
+                return result
         return "" if self.has_signatures else self.result
 
     def _uses_signatures(self, job: Job) -> bool:
@@ -369,8 +375,8 @@ def _with_inherited_hashes(draft: RecipeDraft, runs: Sequence[_EarlierRun], sign
     options = draft.jobs.get(signing, {}).get("config") or {}
     if signing not in draft.jobs or not isinstance(options, Mapping):
         return draft
-    # If the runs differ, the older normalization is chosen, in which a run can be repeated. A later check
-    # names that run.
+    # If only some runs have `exact_words`, follow one without it. `_refuse_other_hashes` then refuses the
+    # runs that have it, and says how to repeat them without it.
     config = min((run.signing.config for run in runs), key=lambda config: _get(config, "exact_words"))
     inherited = {key: config[key] for key in INHERITED_HASH_OPTIONS if key in config}
     return draft.with_job(signing, {**draft.jobs[signing], "config": {**inherited, **options}})
@@ -383,7 +389,7 @@ def _with_texts(draft: RecipeDraft, runs: Sequence[_EarlierRun], signing: str) -
         return draft
     paths: dict[str, list[str]] = defaultdict(list)
     for run in runs:
-        kept = run.kept_result
+        kept = run.find_kept_result(draft.released_texts)
         if kept:
             paths[KEPT_INPUT].append(kept)
         if run.has_signatures:

@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.config.values import build
 from tokenmill.data.filters.pii import PiiConfig
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.recipes.custom_filter import FILTER_BLOCKS
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.recipes.run_documents import CLEANING_STEPS
@@ -74,8 +75,8 @@ def inherit_cleaning(draft: RecipeDraft) -> RecipeDraft:
             if own_run and _has_begun_without(own_run, earlier, step):
                 continue
             # A command that names only the signatures asks for a comparison, and not for the same corpus.
-            if not _offers(draft, step) and output is None and not _has_typed_blocks(draft):
-                raise _explain_missing_step(draft, earlier, step)
+            if not _offers(draft, step) and output is None:
+                _refuse_missing_step(draft, earlier, step)
             if step != "decontaminate":
                 draft = _with_block(draft, earlier, step)
             elif _SETS in draft.inputs and not given_sets:
@@ -102,14 +103,21 @@ def _offers(draft: RecipeDraft, step: str) -> bool:
     return any(list_blocks(job.get("config"), step) for job in draft.jobs.values())
 
 
-def _has_typed_blocks(draft: RecipeDraft) -> bool:
-    return any(override.path[-1] == "blocks" for override in draft.overrides)
-
-
-def _explain_missing_step(draft: RecipeDraft, earlier: _RecordedRun, step: str) -> ConfigError:
+def _refuse_missing_step(draft: RecipeDraft, earlier: _RecordedRun, step: str) -> None:
+    """Raise ConfigError, or only warn if the command replaces the list of blocks that had the step."""
+    cleaning_jobs = (job.name for job in earlier.jobs if list_blocks(job.config, step))
+    # ``--filter`` sets a list of blocks too, but the user does not write that list.
+    keys = {("jobs", name, "config", "blocks") for name in cleaning_jobs} - {FILTER_BLOCKS}
+    if any(override.path in keys for override in draft.overrides):
+        _log.warning(
+            "warning: %s had %s, but the blocks of this command leave it out",
+            earlier.url,
+            CLEANING_STEPS[step],
+        )
+        return
     saving = [job for job in earlier.jobs if job.kind.role == "minhash" or job.config.get("save_signatures")]
     signatures = f"{earlier.url}:{saving[0].name if saving else 'JOB'}.signatures"
-    return ConfigError(
+    raise ConfigError(
         f"the earlier run had {CLEANING_STEPS[step]}, but this recipe has no such step",
         where=earlier.url,
         fix=f"continue the corpus with the recipe {earlier.name}; or, to drop only its duplicates and leave "

@@ -48,7 +48,7 @@ def find_survivors(
         ngrams: each document's sorted 32-bit hashes, at aligned offsets.
         clusters: each document's cluster. The members of a cluster are adjacent, the preferred ones first.
         is_earlier: marks the documents of earlier runs, which are all kept.
-        threshold: the similarity from which a document is dropped.
+        threshold: the lowest similarity at which a document is dropped.
     """
     shortest = min(max(1, round(math.log(_BAND_PROBABILITY, threshold))), _MAX_BASE_LENGTH)
     lengths = np.array(sorted({math.ceil(shortest * factor) for factor in _LENGTH_FACTORS}))

@@ -50,7 +50,7 @@ class MatchesConfig:
     """Settings of the comparison of candidates."""
 
     threshold: float = 0.75
-    """The Jaccard similarity with a kept document from which a document is dropped."""
+    """The lowest Jaccard similarity of a dropped document with a kept one."""
     num_bands: int = 14
     """Number of bands in the signatures, which are compared if an earlier text is gone."""
     rows_per_band: int = 8

@@ -37,6 +37,19 @@ _NUM_ENTRIES = 0x10000
 _UNSPACED = lazy_pattern(f"[{SMALL_ALPHABETS}{IDEOGRAPHS}]")
 _OPERATORS = "#%&*/@\\§·‰‱′″‴"
 """The characters that Unicode counts as other punctuation, but that do not structure a sentence."""
+_OTHER_QUOTES = "‚„⹂「」『』｢｣〝〞〟﹁﹂﹃﹄❛❜❝❞❟❠❮❯"
+"""The quotation marks that Unicode counts as brackets or symbols."""
+_FIRST_ORNAMENT, _LAST_ORNAMENT = 0x1F676, 0x1F678
+"""The range of the quotation marks beyond the table."""
+_NEWER_CHARACTERS = lazy_pattern(
+    "[\u0558\u058b\u058c\u05c8\u05c9\u088f\u0897\u0b53\u0b54\u0c5c\u0cdc\u0cf3\u0ece\u1acf-\u1af0\u1b4e\u1b4f"
+    "\u1b7f\u1c89\u1c8a\u208f\u209d-\u209f\u2e60-\u2e63\ua7cb-\ua7cf\ua7d2\ua7d4\ua7da-\ua7dd\ua7e2\ua7f1"
+    "\uab6c\uab6d]"
+)
+"""The letters, marks and punctuation that Unicode has added since version 14, which Python 3.11 has.
+
+They stay words by themselves, like all unassigned characters, so that every Python builds the same table.
+"""
 _NUMBER = lazy_pattern(r"\d+(?:[.,]\d+)*")
 _EXCLAMATION_MARK = ord("!")
 _EQUALS_SIGN = ord("=")
@@ -85,6 +98,8 @@ def _build_table() -> NDArray[np.int32]:
 
 def _describe_character(character: str) -> int:
     """Return a character's entry in the table."""
+    if _NEWER_CHARACTERS.match(character):
+        return ord(character) << _CODE_SHIFT | _SINGLE
     if "\uff01" <= character <= "\uff5e":  # the full-width forms of ASCII
         character = chr(ord(character) - 0xFEE0)
     category = unicodedata.category(character)
@@ -92,7 +107,7 @@ def _describe_character(character: str) -> int:
         kind = _INVISIBLE
     elif category[0] == "Z" or category == "Cc":
         kind = _BLANK
-    elif category in ("Po", "Pi", "Pf") and character not in _OPERATORS:
+    elif (category in ("Po", "Pi", "Pf") and character not in _OPERATORS) or character in _OTHER_QUOTES:
         kind = _PUNCTUATION
     elif (category[0] in "LMN" or character == "_") and not _UNSPACED.match(character):
         kind = _LETTER
@@ -169,7 +184,10 @@ def _read_character(text: Bytes, pos: int, table: NDArray[np.int32]) -> tuple[in
     code &= 0x7F >> width
     for offset in range(pos + 1, min(pos + width, len(text))):
         code = code << 6 | (text[offset] & 0x3F)
-    return (int(table[code]) if code < _NUM_ENTRIES else code << _CODE_SHIFT | _SINGLE), pos + width
+    if code < _NUM_ENTRIES:
+        return int(table[code]), pos + width
+    kind = _PUNCTUATION if _FIRST_ORNAMENT <= code <= _LAST_ORNAMENT else _SINGLE
+    return code << _CODE_SHIFT | kind, pos + width
 
 
 @compiled_inline
