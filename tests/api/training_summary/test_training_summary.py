@@ -375,7 +375,7 @@ def test_training_summary_of_sft_names_the_external_base_model_and_the_data_gene
     corpus.inputs = {"model": str(published), "questions": str(corpus.folder / "questions.jsonl")}
     model = {"checkpoint": "base.checkpoint", "tokenizer": "base.tokenizer"}
     prepare = {"kind": "conversations", "as_chat": False, "heldout_share": 0, "max_tokens": 16}
-    prepare["columns"] = {"prompt": "text", "completion": "metadata.answer"}
+    prepare["columns"] = {"prompt": "text", "completion": "answer"}
     corpus.jobs = {
         "base": job_spec("tokenmill.training.checkpointing.pretrained.run_import", {"model": "model"}),
         "answers": job_spec(
