@@ -61,6 +61,13 @@ def load(command, **flags):
     return load_script(command.split(), "run", PlacementOptions(partition="gpu"), typed)
 
 
+def test_edit_of_an_input_inside_the_output_folder_is_noticed():
+    make_corpus(1)
+    words = ("--", "bash", "-c", 'echo edited >>"$1"', "--data", "corpus/0", "--output_dir", "corpus")
+    submit(*words)
+    assert "corpus/0" in submit(*words, code=1).stderr
+
+
 def test_finished_command_is_refused_after_a_change_of_a_variable_or_a_large_folder(monkeypatch):
     Path("seeded.py").write_text("import os\nprint(os.getenv('SEED'))")
     Path("corpus").mkdir()

@@ -27,7 +27,7 @@ _IGNORED_CALLERS = ("importlib", "_frozen_importlib", "pkgutil", "pkg_resources"
 
 
 def read_pattern(event: str, arguments: tuple[Any, ...], caller: FrameType, run_url: str) -> str | None:
-    """Return the absolute glob pattern of a listing, or None if the listing is no input of the function.
+    """Return the absolute glob pattern of a listing, or None if it does not count as an input.
 
     Raises:
         OSError, TypeError, ValueError: the event names a descriptor, or an invalid path.

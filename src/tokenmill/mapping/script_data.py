@@ -58,9 +58,7 @@ def record_named_data(folder: JobFolder, command: Sequence[str], working_dir: st
     watched = [path for path in paths if not path.startswith(NODE_FOLDERS)]
     watch = FileWatch(ItemPaths(own=(), shared=watched), FolderVersions(folder.run_url))
     inputs = list_input_paths(command, working_dir)
-    outputs = [
-        os.path.normpath(os.path.join(working_dir, path)) for path in list_output_paths(command, working_dir)
-    ]
+    outputs = _list_outputs_inside(inputs, command, working_dir)
     stamps = {path: stamp for path, stamp in _stamp_inputs(inputs).items() if not is_below(path, outputs)}
     folders_before = _list_small_folders(inputs, folder.run_url)
     start = time.time()
@@ -89,8 +87,22 @@ def record_named_data(folder: JobFolder, command: Sequence[str], working_dir: st
         storage.write_atomic(folder.at(_FILE), storage.dump_json([list(version) for version in versions]))
 
 
+def _list_outputs_inside(inputs: Sequence[str], command: Sequence[str], working_dir: str) -> list[str]:
+    """Return the command's named outputs that are inside one of its inputs, and hold no input themselves."""
+    named = list_output_paths(command, working_dir)
+    outputs = [os.path.normpath(os.path.join(working_dir, path)) for path in named]
+    return [
+        output
+        for output in outputs
+        if is_below(output, inputs) and not any(is_below(path, [output]) for path in inputs)
+    ]
+
+
 def _list_small_folders(paths: Sequence[str], run_url: str) -> dict[str, LocalFiles]:
-    """Return the files of each small folder among some paths, unless it holds the work or is like /tmp."""
+    """Return the files of each small folder among some paths.
+
+    Left out are shared folders such as /tmp, and those that contain the working folder or the run folder.
+    """
     folders = [path for path in paths if os.path.isdir(path) and not os.stat(path).st_mode & stat.S_ISVTX]
     return {
         path: list_folder(path)
