@@ -144,3 +144,12 @@ def test_run_with_earlier_must_repeat_or_decline_the_filter():
         tokenmill.plan("dedup", "second", data="new.jsonl", earlier="first", quiet=True)
     without = {"jobs.custom_filter.config.blocks": []}
     tokenmill.plan("dedup", "second", without, data="new.jsonl", earlier="first", quiet=True)
+
+
+@pytest.mark.not_quick
+def test_dedup_with_a_filter_keeps_rows_without_text_and_the_first_of_equal_rows():
+    rows = [{"key": 1, "text": "A story."}, {"key": 2, "text": None}, {"key": 3}, {"key": 4}]
+    rows += [{"key": key, "text": "A story."} for key in range(6, 26)]
+    Path("rows.jsonl").write_text("\n".join(map(json.dumps, [*rows, {"key": 5, "text": "An advert."}])))
+    tokenmill.run("dedup", "run", data="rows.jsonl", filter=FILTER, quiet=True, executor="local")
+    assert [document.metadata["key"] for document in tokenmill.read_documents("run")] == [1, 2, 3, 4]

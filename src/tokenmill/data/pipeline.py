@@ -82,6 +82,11 @@ class PipelineConfig:
     """
     language_check_share: float = added(0.02)
     """Share of the pages dropped by ``language_first`` that is extracted anyway, to estimate the loss."""
+    keep_rows_without_text: bool = added(False)
+    """Read a row whose text is null or missing as a document with an empty text, as deduplication does.
+
+    It applies only to a job that reads an input of the recipe.
+    """
 
     def __post_init__(self) -> None:
         """Set the ``kind`` of each custom block to its class's dotted name, which workers import."""
@@ -160,7 +165,8 @@ def run(config: PipelineConfig, task: Task) -> None:
     blocks = [_build_block(config, index, task) for index in range(len(config.blocks))]
     if config.language_first:
         _insert_page_language(blocks, config, task)
-    run_blocks(task, blocks, reader=_resolve_reader(config, task), writer=config.writer)
+    reader = _resolve_reader(config, task)
+    run_blocks(task, blocks, reader=reader, writer=config.writer, selects_rows=config.keep_rows_without_text)
 
 
 def _insert_page_language(blocks: list[Block], config: PipelineConfig, task: Task) -> None:

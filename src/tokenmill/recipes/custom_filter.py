@@ -65,6 +65,10 @@ def connect_filter_job(draft: RecipeDraft) -> RecipeDraft:
     if source == corpus:
         # The new job now opens the user's files, so it takes over options such as --text-column.
         _refuse_other_data(draft, corpus, readers)
+        if any(draft.role_of(name) == "dedup_filter" for name in readers):
+            # Deduplication would have kept these rows of the user's table, and the first of equal rows.
+            config.setdefault("keep_rows_without_text", True)
+            draft = _prefer_first_rows(draft, readers)
         for name in readers:
             draft, options = _take_options(draft, name, "reader", keeps=("input",))
             config["reader"] = {**options, **_read_section(config, "reader")}
@@ -127,6 +131,15 @@ def _take_options(
     if kept := {key: options.pop(key) for key in keeps if key in options}:
         remaining[section] = kept
     return draft.with_job(name, {**draft.jobs[name], "config": remaining}), options
+
+
+def _prefer_first_rows(draft: RecipeDraft, readers: Sequence[str]) -> RecipeDraft:
+    """Give ``priority: {first: true}`` to those of some jobs that sign documents and have no priority."""
+    for name in readers:
+        if draft.is_built_in_for(name, "minhash"):
+            config = {"priority": {"first": True}, **_read_section(draft.jobs[name], "config")}
+            draft = draft.with_job(name, {**draft.jobs[name], "config": config})
+    return draft
 
 
 def _refuse_other_data(draft: RecipeDraft, corpus: str, readers: Sequence[str]) -> None:
