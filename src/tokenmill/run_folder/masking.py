@@ -53,6 +53,7 @@ _WORD_AFTER = lazy_pattern(r"(?!x\d|ext)[a-z_]", re.I)
 _PATH_NUMBER = lazy_pattern(r"(?<=[/=])(?:[1-9]\d{0,10}|\d{1,6})(?:/\d{1,6})*")
 """Matches a plain number in a path, a URL or an option, such as the offset in a generated id."""
 _TELEPHONE_BEFORE = lazy_pattern(r"(?:tel|phon|fon|fax|mob|cell|call|whatsapp|conta[ck]t)\w*[/=]\Z", re.I)
+_LABEL_BEFORE = lazy_pattern(r"(?<![a-z])(?:tel|(?:tele)?(?:phone|fon)|fax|mobile?|card)[ .:_-]{1,3}\Z", re.I)
 _CONTEXT = 24
 _INFO_LINE = lazy_pattern(r"[\d :,-]+ INFO (?:job \S+, shard|outcome:) ")
 """Matches the first and the last line of an attempt's log, whose numbers are ids of processes."""
@@ -110,11 +111,11 @@ def _may_be_personal(match: re.Match[str]) -> bool:
     """Return whether a run of digits may hold the number of a telephone or a card."""
     number = match[0]
     text = match.string
-    if number.startswith(("+", "%")):
+    context = (max(0, match.start() - _CONTEXT), match.start())
+    if number.startswith(("+", "%")) or _LABEL_BEFORE.search(text, *context):
         return True
     if _DATE_OR_DECIMAL.fullmatch(number):
         return False
-    context = (max(0, match.start() - _CONTEXT), match.start())
     if _PATH_NUMBER.fullmatch(text, *match.span()):
         return bool(_TELEPHONE_BEFORE.search(text, *context))
     # Digits that touch a word belong to a name or a hash, unless a space or a bracket sets some apart.

@@ -7,7 +7,9 @@ import pytest
 from tokenmill.data.document import Document
 from tokenmill.data.filters.pii import Pii, PiiConfig
 from tokenmill.data.pseudonyms import make_pseudonym, replace_all_parts
+from tokenmill.operations.report_sections.files import build_text_warnings
 from tokenmill.run_folder.masking import Mask
+from tokenmill.run_folder.reporting.telemetry import Counters
 
 pytest.importorskip("phonenumbers")
 
@@ -33,6 +35,10 @@ def build_chat(question, answer):
         ({"phone": 4157362996.0, "card": 4539148803436467}, {"phone": "PHONE", "card": "CARD"}),
         ({"chosen": build_chat("Your phone?", "4157362996")}, {"chosen": build_chat("Your phone?", "PHONE")}),
         ({"user_id": "ann@mail.org"}, {"user_id": make_pseudonym("ann@mail.org")}),
+        (
+            {"ref": "Call 415-736-2996", "card_ref": "4539148803436467"},
+            {"ref": "Call PHONE", "card_ref": "CARD"},
+        ),
     ],
 )
 def test_personal_data_in_other_columns_is_replaced(given, wanted):
@@ -44,6 +50,7 @@ def test_personal_data_in_other_columns_is_replaced(given, wanted):
 def test_figures_dates_and_names_in_other_columns_stay():
     columns = {"views": 4157362996, "hash": 4539148803436467, "phone_sales": 12000000, "version": "48.1.0.7"}
     columns |= {"date": "2024-05-01T12:30:00Z", "isbn": "978-0-306-40615-7", "order_id": "415-736-2996"}
+    columns |= {"sku": "719-462-7031", "payment_ref": "4539148803436467", "paymentRef": 4539148803436467}
     document = Document("a.jsonl/4157362996", "Hello", "https://a.org/story/4157362996", dict(columns))
     assert clean(copy.deepcopy(document)) == document
 
@@ -64,6 +71,23 @@ def test_part_of_an_id_or_url_gets_a_pseudonym_that_remove_can_follow(form, part
     document = clean(clean(Document(name, "Hello", name)))
     assert document.id == document.url == form.format(make_pseudonym(part))
     assert replace_all_parts(document.url) == replace_all_parts(name)
+
+
+def test_changed_columns_are_named_with_their_counts():
+    block = Pii(PiiConfig())
+    for name in ("ann@mail.org", "a"):
+        block.judge(Document(name, "Hello", metadata={"key": "719-462-7031", "title": "Hello"}))
+    counters = Counters()
+    block.tally.write(counters, block.name)
+    [figure] = build_text_warnings("pii", counters.values)
+    assert "columns: key (2 values), id (1 value). " in str(figure["rows"])
+
+
+def test_code_in_another_column_is_cleaned_and_drops_no_document():
+    snippet = "Run `git config user.email ann.lee@gmail.com` first."
+    document = clean(Document("a", "Hello", metadata={"snippet": snippet}), in_code="drop")
+    assert document.metadata == {"snippet": "Run `git config user.email EMAIL` first."}
+    assert Pii(PiiConfig(in_code="drop")).judge(Document("a", snippet)) == "personal_data_in_code"
 
 
 def test_ids_stay_distinct():
@@ -93,6 +117,11 @@ def test_only_the_default_version_finds_telephone_numbers_unasked():
 )
 def test_mask_hides_personal_data_without_knowing_the_language(value):
     assert Mask().text(f"Use {value} now") in {f"Use [{kind}] now" for kind in ("email", "address", "number")}
+
+
+@pytest.mark.parametrize("text", ["Phone-415-736-2996", "card_4539148803436467", "Tel. 0171.123456"])
+def test_mask_hides_a_number_of_any_form_after_a_label(text):
+    assert Mask().text(text).endswith("[number]")
 
 
 def test_mask_hides_an_address_that_an_excerpt_has_cut():

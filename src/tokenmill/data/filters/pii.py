@@ -28,6 +28,7 @@ from tokenmill.data.filters.cell_rewriting import Judge, judge_cells, judge_line
 from tokenmill.data.filters.pii_columns import ColumnCleaner
 from tokenmill.data.text.structure import find_code
 from tokenmill.errors import ConfigError
+from tokenmill.run_folder.masking import Mask
 
 _Span = tuple[int, int]
 _Rule = tuple[str, Callable[[str], Iterator[_Span]], tuple[str, ...]]
@@ -40,6 +41,8 @@ _OPTIONS_OF_VERSION_4 = (
     *("ibans", "iban_replacements", "phone_regions"),
 )
 """The options that version 1 of the rules does not support."""
+_MAX_COUNTERS = 200
+"""Limits the counters of changed columns, since each row may have other keys."""
 _ENDS_A_STRING = re.compile(r"""["'`\\{}\r\n]|\*/""")
 """Matches characters that could end a string or a comment in source code."""
 _ATOM = r"A-Za-z0-9!#$%&'*+/=?^_`{|}~-"
@@ -171,7 +174,7 @@ class Pii(Filter, takes_batches=True):
 
     It counts the matches as ``emails``, ``addresses``, ``ibans``, ``cards`` and ``phones``. ``in_code``
     counts how many of them were in code, and ``kept_in_code`` counts the matches in code that were left
-    unchanged.
+    unchanged. ``changed_column/NAME`` counts the changed values of another column.
     """
 
     rewrite_unit = "cell"
@@ -198,8 +201,10 @@ class Pii(Filter, takes_batches=True):
         self._rules = [rule for is_on, rule in rules if is_on]
         self._columns = None
         if config.version >= 5:
-            # The other columns of a source file, such as its author, are not code.
-            text_block = Pii(replace(config, version=4, source_code=False, max_found=-1))
+            # The other columns of a source file, such as its author, are not code. Code that another column
+            # quotes is no reason to drop the text.
+            in_code = "replace" if config.in_code == "drop" else config.in_code
+            text_block = Pii(replace(config, version=4, source_code=False, max_found=-1, in_code=in_code))
             text_block.tally = self.tally
             self._columns = ColumnCleaner(text_block.judge, text_block.judge_row, config.skip_columns)
 
@@ -220,7 +225,16 @@ class Pii(Filter, takes_batches=True):
             reason = self._columns.clean(document)
         if reason is None and max_found >= 0 and self._count_found() - num_earlier > max_found:
             return "too_much_personal_data"
+        if reason is None and self._columns is not None:
+            for column in self._columns.changed_columns:
+                self._count_change(column)
         return reason
+
+    def _count_change(self, column: str) -> None:
+        """Count a changed value under its column. The keys of JSON rows may be personal data themselves."""
+        event = f"changed_column/{Mask().text(column)}"
+        if event in self.tally.events or len(self.tally.events) < _MAX_COUNTERS:
+            self.tally.event(event)
 
     def _clean_text(self, document: Document) -> str | None:
         return self._apply_rules(document, self._rules)

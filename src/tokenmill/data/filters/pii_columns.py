@@ -28,6 +28,7 @@ _MAY_MATCH = lazy_pattern(r"[@%\\]|\d\D{0,4}\d\D{0,4}\d|:[0-9A-Fa-f]*:")
 _URL = lazy_pattern(r"(?:[A-Za-z][\w+.-]*://|www\.|tel:)\S+")
 _NAME_KEY = lazy_pattern(r"(?i:(?:.*[\W_])?(?:id|url|uri)s?)|duplicate_of|.*[a-z]I[dD]s?")
 """Matches the keys whose values name something, such as ``customer_id``, and so must stay distinct."""
+_CODE = lazy_pattern(r"\w[\w.-]*")
 _PLAIN_NUMBER = lazy_pattern(r"-?[1-9]\d*(?:\.\d+)?")
 _MAX_CACHED_CHARACTERS = 200
 """The test of a value up to this length is cached, since many documents share a date or a file name."""
@@ -40,12 +41,16 @@ class ColumnCleaner:
         judge_text: replaces the personal data in a document's text.
         judge_row: does the same for a text that was joined from cells.
         skipped_columns: the columns that stay as they are. ``id`` and ``url`` also mean those fields.
+
+    Attributes:
+        changed_columns: the names of the columns that ``clean`` has changed in the last document.
     """
 
     def __init__(self, judge_text: Judge, judge_row: Judge, skipped_columns: Collection[str]) -> None:
         self._judge_text = judge_text
         self._judge_row = judge_row
         self._skipped_columns = skipped_columns
+        self.changed_columns: list[str] = []
         self._document = Document("", "")  # the current document, whose language and URL the rules need
         self._reason: str | None = None
         self._done_texts: set[str] = set()  # the row's text cells of several lines, which may be source code
@@ -55,6 +60,7 @@ class ColumnCleaner:
         self._document = document
         self._reason = None
         self._done_texts = set()
+        self.changed_columns = []
         layout = document.row_layout
         other_metadata = document.metadata
         if layout is not None:
@@ -95,6 +101,7 @@ class ColumnCleaner:
             cleaned = value if name in self._skipped_columns else self._clean(str(name), value)
             if cleaned is not value:
                 changes[name] = cleaned
+                self.changed_columns.append(str(name))
         return changes
 
     def _clean_names(self) -> None:
@@ -112,6 +119,7 @@ class ColumnCleaner:
             if cleaned is name:
                 continue
             setattr(document, field, cleaned)
+            self.changed_columns.append(column)
             if field in column_by_field:  # the row must forget the cell's original spelling
                 store_values(document, {column: cleaned}, [column] if name.isdecimal() else [])
 
@@ -160,17 +168,22 @@ class ColumnCleaner:
     def _clean_string(self, key: str, text: str) -> str:
         if not _MAY_MATCH.search(text) or text in self._done_texts:
             return text
+        if pii_keys.names_code(key) and _CODE.fullmatch(text):
+            return self._clean_name("id", text)
         if _PLAIN_NUMBER.fullmatch(text):
-            if not pii_keys.may_name_number(key):
-                return text
-            digits = text.removesuffix(".0")
-            cleaned: str = self._judge_as_row(key, digits)
-            return text if cleaned is digits else cleaned
+            return self._clean_plain_number(key, text)
         if _URL.fullmatch(text) or _NAME_KEY.fullmatch(key):
             return self._clean_name(key, text)
         if not _may_hold_match(key, text):
             return text
         return cast("str", self._clean_attachments(self._judge_as_row(key, text)))
+
+    def _clean_plain_number(self, key: str, text: str) -> str:
+        if not pii_keys.may_name_number(key):
+            return text
+        digits = text.removesuffix(".0")
+        cleaned: str = self._judge_as_row(key, digits)
+        return text if cleaned is digits else cleaned
 
     def _judge_as_row(self, key: str, value: Any) -> Any:
         """Apply the rules for text cells to one value. It is returned itself if nothing has changed."""

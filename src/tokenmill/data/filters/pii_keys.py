@@ -26,6 +26,11 @@ _WHOLE_PHONE = re.compile(r"0\d{8,12}|[2-9]\d{9}")
 """Matches a national number in plain digits. A Unix time, which begins with 1, does not match."""
 _NUMBER_KEY = re.compile(r"\b(?:[ck]onta[ck]t|mobile?|cc|ccn|pan|payment)\b", re.I)
 """Matches further names of columns that may hold a telephone number or a card."""
+_CODE_KEY = re.compile(
+    r"(?:\b(?:sku|ref|isbn|ean|upc|gtin|asin|mpn|serial|invoice|order|tracking)| reference)"
+    r"(?: (?:number|num|no|nr|code))?\Z",
+    re.I,
+)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -37,6 +42,17 @@ def may_name_number(key: str) -> bool:
     """
     words = _WORD_GAP.sub(" ", key)
     return _has_cue(words) or bool(_NUMBER_KEY.search(words))
+
+
+@functools.lru_cache(maxsize=1024)
+def names_code(key: str) -> bool:
+    """Return whether a key names the code of a product, an order or the like.
+
+    >>> names_code("payment_ref"), names_code("orderNumber"), names_code("card_ref")
+    (True, True, False)
+    """
+    words = _WORD_GAP.sub(" ", key)
+    return bool(_CODE_KEY.search(words)) and not _has_cue(words)
 
 
 def frame_with_cue(key: str, value: str) -> tuple[str, str]:

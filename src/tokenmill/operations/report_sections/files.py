@@ -53,10 +53,28 @@ def build_text_warnings(job: str, counters: Mapping[str, float]) -> list[dict[st
             "other columns, compare those too: --text-column NAME NAME. If they share a template: "
             "--threshold 0.95."
         )
+    warnings += _describe_changed_columns(counters)
     report = Report()
     if warnings:
         report.warn(f"Warnings of {job} about its texts", *warnings)
     return report.figures
+
+
+def _describe_changed_columns(counters: Mapping[str, float]) -> list[str]:
+    """Return a warning that names the other columns in which the block ``pii`` has replaced values."""
+    counts = Counter[str]()
+    for name, count in counters.items():
+        if column := name.partition("/changed_column/")[2]:
+            counts[column] += int(count)
+    if not counts:
+        return []
+    named = [f"{column} ({counted(count, 'value')})" for column, count in counts.most_common(_MAX_NAMED)]
+    if len(counts) > _MAX_NAMED:
+        named.append(f"and {len(counts) - _MAX_NAMED:,} more")
+    return [
+        f"Personal data was also replaced in these columns: {', '.join(named)}. To keep a column that holds "
+        "none: --pii.skip_columns '[NAME]'."
+    ]
 
 
 def format_types(counts: Mapping[str, int]) -> str:
