@@ -160,6 +160,18 @@ def test_sources_are_the_few_parts_that_a_user_would_name(paths, urls, expected)
     assert {file.source_name for file in named} == expected
 
 
+def test_source_names_hold_no_address_and_no_login(monkeypatch):
+    def name(path, urls, *, by_source):
+        files = [InputFile(url=url, name=name, num_bytes=1) for url, name in short_names(urls).items()]
+        named = name_sources(Source(paths=(path,)), files, lambda _: urls, by_source=by_source)
+        return [file.source_name for file in named]
+
+    mails = ["/in/ann@mail.org/a.eml", "/in/bob@mail.org/a.eml"]
+    assert name("/in", mails, by_source=True) == ["mailbox-1", "mailbox-2"]
+    monkeypatch.setenv("HOME", "/users/ann")
+    assert name("/users/ann/train.jsonl", ["/users/ann/train.jsonl"], by_source=False) == ["home"]
+
+
 def job(name, parent, **counts):
     """Return a report's entry for a job, given the documents that it read and kept of each source."""
     counters = {}

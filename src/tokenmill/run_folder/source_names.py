@@ -36,7 +36,7 @@ _EXTENSION = re.compile(r"(?<=.)\.[A-Za-z]\w*(\.(gz|zst|xz|bz2))?$")
 _SHARD_NUMBER = re.compile(
     r"(^|[-_.])(0\d{2}|\d{5}|\d+-of-\d|(part|shard|chunk)[-_]?\d).*", re.IGNORECASE | re.DOTALL
 )
-"""The end of a name from the number of a shard on. A year, as in ``news-2024``, is no such number."""
+"""The end of a name from the number of a shard on. A year, as in ``news-2024``, does not match."""
 _JOB_SHARD = re.compile(r"\d{5}(-\d{5})?\.(jsonl(\.zst|\.gz)?|parquet|arrow)")
 _PLAIN_NAMES = ("", "data", "train")
 """Names that say nothing about the origin of a file."""
@@ -83,6 +83,8 @@ def _is_expanded_glob(entries: Sequence[Source]) -> bool:
 def _name_shared_folder(files: Sequence[InputFile]) -> str:
     """Return the name of the innermost folder that holds all the files."""
     shared = posixpath.commonpath([f"/{plain_url(file.url)}".rpartition("/")[0] or "/" for file in files])
+    if shared.lstrip("/") == posixpath.expanduser("~").strip("/"):
+        return "home"  # the folder's own name is the user's login
     return make_safe(_hide_addresses(shared.rpartition("/")[2]).rpartition("@")[2])  # without any password
 
 
@@ -91,11 +93,18 @@ def _hide_addresses(path: str) -> str:
     return re.sub(r"[^/\s@]+@[\w-]+(\.[\w-]+)*\.[A-Za-z]{2,}", "mailbox", path)
 
 
+def _number_mailboxes(names: Sequence[str]) -> list[str]:
+    """Replace the e-mail addresses in source names, and add numbers so that the names stay distinct."""
+    personal = sorted({name for name in names if _hide_addresses(name) != name})
+    new_names = {name: f"{_hide_addresses(name)}-{number}" for number, name in enumerate(personal, 1)}
+    return [new_names.get(name, name) for name in names]
+
+
 def _name_within(entry_name: str, files: Sequence[InputFile], *, by_source: bool) -> list[str]:
     """Return the source name of each file of a single entry."""
     tops = [entry_name if is_job_shard(file.name) else name_top(file.name) for file in files]
     if by_source and len(set(tops)) <= MAX_SOURCES:
-        return tops
+        return _number_mailboxes(tops)
 
     names = [
         _SHARD_NUMBER.sub("", _hide_addresses(top)) if _may_name_source(file) else ""

@@ -61,7 +61,7 @@ class TrainClassifierConfig:
     most_documents: int = 200_000
     """Maximum number of documents per label. A larger input is sampled by a hash of the ids.
 
-    Of an input over 10 GB, only the start of each file is read.
+    If the input is over 10 GB, only the start of each file is read.
     """
     seed: int = 0
     """Seed of the initial weights and of the shuffling."""
