@@ -122,6 +122,20 @@ def test_item_is_still_found_if_many_documents_copy_it_with_other_numbers(index)
 
 
 @pytest.mark.parametrize(
+    "copy",
+    [LONG, LONG.replace("12", "30"), LONG.removesuffix(" have left to sell?")],
+    ids=["bare", "edited", "cut"],
+)
+def test_question_that_leaks_often_without_its_instruction_is_no_boilerplate(copy):
+    instruction = "Think about it step by step, and put the result into a box."
+    rows = [{"prompt": f"{BAKER(number, 3)} {instruction}"} for number in range(100)]
+    index = index_rows([*rows, {"id": "long", "prompt": f"{LONG} {instruction}"}])
+    counts = Counter()
+    count_covered_words(index, copy, counts)
+    assert find_ids(discount_shared_words(index, dict.fromkeys(counts, 1000)), copy) == ["long"]
+
+
+@pytest.mark.parametrize(
     ("row", "expected"),
     [
         (
@@ -130,6 +144,12 @@ def test_item_is_still_found_if_many_documents_copy_it_with_other_numbers(index)
         ),
         ({"question_id": 81, "category": "writing", "turns": ["q", "a"]}, ("81", "q", ("a",))),
         ({"question": "q", "choices": ["a", "7"], "answer": 1}, ("row 3", "q", ("a", "7"))),
+        ({"source": LONG, "summary": "a", "url": f"https://example.com/{'x' * 80}"}, ("row 3", LONG, ("a",))),
+        ({"subject": CHINESE, "answer": "a"}, ("row 3", CHINESE, ("a",))),
+        ({"pair": {"source": LONG, "lang": "en"}}, ("row 3", LONG, ())),
+        ({"source": "q", "target": "a", "lang": "en"}, ("row 3", "q", ("a",))),
+        ({"text": "q", "source": "a web forum", "label": "billing"}, ("row 3", "q", ("billing",))),
+        ({"text": "q", "label": "1"}, ("row 3", "q", ())),
         ({"instruction": "q", "input": "more", "output": "a"}, ("row 3", "q\nmore", ("a",))),
         (
             {"Thema": "x", "Frage": "Wer hat es gesagt?", "Antwort": "a"},
@@ -199,8 +219,32 @@ def write_rows(path, rows):
 
 def test_index_of_only_unfindable_items_is_refused(make_task, whole, tmp_path):
     task = make_task("items", items=whole(write_rows(tmp_path / "exam.jsonl", [{"question": SHORT}])))
-    with pytest.raises(InputError, match="long and distinct enough"):
+    with pytest.raises(InputError, match="long and distinct enough") as refusal:
         run_index(NgramIndexConfig(), task)
+    assert refusal.value.fix.endswith("#text=question+answer")
+
+
+@pytest.mark.not_quick
+def test_columns_named_as_the_refusal_advises_are_searched_even_if_they_look_like_labels(tmp_path):
+    texts = [f"{SHORT} Anatomy.", f"{SHORT} Nobody knows."]
+    write_rows(tmp_path / "texts.jsonl", [{"text": text} for text in texts])
+    write_rows(tmp_path / "exam.jsonl", [{"Frage": SHORT, "category": "anatomy"}])
+    (tmp_path / "recipe.yaml").write_text(f"""
+name: clean
+inputs: {{documents: {tmp_path}/texts.jsonl, evaluation_sets: "{tmp_path}/exam.jsonl#text=Frage+category"}}
+jobs:
+  items: {{extends: web.items}}
+  clean: {{extends: web.decontaminate, inputs: {{documents: documents}}}}
+""")
+    tokenmill.run(tmp_path / "recipe.yaml", tmp_path / "run", executor="local")
+    assert [document.text for document in tokenmill.read_documents(tmp_path / "run")] == texts[1:]
+
+
+def test_ngram_index_counts_the_templated_items_that_it_cannot_find(make_task, whole, tmp_path):
+    rows = [{"question": LONG}, *({"question": BAKER(number, 3)} for number in range(11))]
+    task = make_task("items", items=whole(write_rows(tmp_path / "exam.jsonl", rows)))
+    run_index(NgramIndexConfig(ngram_words=12), task)
+    assert [figure["rows"] for figure in task.report.figures] == [[["exam", 12, 11]]]
 
 
 @pytest.mark.not_quick
@@ -221,4 +265,5 @@ jobs:
     assert [document.text for document in tokenmill.read_documents(tmp_path / "run")] == texts
     report = json.loads((tmp_path / "run/report.json").read_text())
     assert report["jobs"][1]["num_shards"] > 4
+    assert json.dumps(report["jobs"][2]).count("exam/row 1 (30 documents)") == 1
     assert [table["rows"] for table in results_of(report) if table["job"] == "items"] == [[["exam", 2, 1]]]

@@ -244,7 +244,7 @@ def test_decontamination_rejects_invalid_config_unreadable_items_and_a_missing_i
     broken.write_text("{\n")
     with pytest.raises(InputError, match=r"rows cannot be read[\s\S]*broken.jsonl at 0"):
         run_index(by_ngrams(), make_task("index", items=whole(broken)))
-    with pytest.raises(InputError, match="one n-gram index"):
+    with pytest.raises(InputError, match="exactly one index"):
         run_filter(
             DecontaminateJobConfig(), make_task("filter", documents=whole(broken), index=whole(broken))
         )

@@ -31,13 +31,14 @@ from tokenmill.data.contamination.index import (
     MAX_ITEMS,
     SHOWN_CHARACTERS,
     IndexedItem,
+    ItemIndex,
     build_index,
     read_index,
     write_index,
 )
 from tokenmill.data.contamination.items import SearchedItem, item_of, name_row
 from tokenmill.data.contamination.ngrams import assign_owners, hash_ngrams, write_ngram_index
-from tokenmill.data.contamination.search import count_covered_words
+from tokenmill.data.contamination.search import count_boilerplate, count_covered_words
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
 from tokenmill.data.document import ByteSink
 from tokenmill.data.formats.lines import text_lines
@@ -56,6 +57,7 @@ from tokenmill.run_folder.listing.file_columns import load_columns, without_text
 # A placeholder in a text template, such as {question} or {choices.text}.
 _FIELD = re.compile(r"\{([\w.]+)\}")
 _COUNTS_VERSION = 1
+_MAX_NAMED_ITEMS = 5
 _MAX_COUNTING_SHARDS = 1000
 """Each task of the filter reads the counts of every shard."""
 
@@ -77,7 +79,7 @@ class TaskConfig:
     language: str = ""
     """With ``ngram_words``, the language code that selects the items' word splitter; empty: English."""
     id: str = "id"
-    """Field that holds the item's name. Without it, ``task_id``, a similar field or the row's number does."""
+    """Field that holds the item's name. If a row lacks it, a field like ``task_id`` or its number is used."""
 
     def __post_init__(self) -> None:
         check_code(self.language, "language")
@@ -172,7 +174,7 @@ def run_index(config: NgramIndexConfig, task: Task) -> None:
                 else "a question of 12 words, or a shorter one with its answer",
                 fix=f"--set jobs.{task.job.name}.config.ngram_words=0, which scores each item"
                 if config.ngram_words
-                else "name the columns of the question and the answer, as in FILE#text=question,answer",
+                else "name the columns of the question and the answer, as in FILE#text=question+answer",
             )
     task.counters.add("index/items", len(rows))
     task.counters.add("index/unfindable_items", len(unfindable))
@@ -248,11 +250,11 @@ def _read_file(piece: Piece, task: TaskConfig, reader: ReaderConfig) -> Iterator
         if text_columns:
             fields = {column: _field(value, column, where) for column in text_columns}
             texts = list(itertools.chain.from_iterable(fields.values()))
-            item = item_of(fields, task=task.name, number=number)
+            item = item_of(fields, task=task.name, number=number, is_all_text=True)
         elif task.texts:
             fields = {name: _field(value, name, where) for name in _FIELD.findall(" ".join(task.texts))}
             texts = [text for template in task.texts for text in _expand_template(template, value, where)]
-            item = item_of(fields, task=task.name, number=number)
+            item = item_of(fields, task=task.name, number=number, is_all_text=True)
             item = replace(item, others=(*item.others, *texts))
         else:
             texts = list(_strings(value))
@@ -349,12 +351,30 @@ def _find_index(task: Task, name: str) -> str:
     pieces = [piece for piece in task.inputs(name) if piece.name.endswith(EXTENSION)]
     if len(pieces) != 1:
         raise InputError(
-            "a decontamination job needs exactly one n-gram index",
+            "a decontamination job needs exactly one index",
             where=f"{task.job.name}, input {name}",
             expected=f"one file *{EXTENSION}",
             got=f"{len(pieces)} files",
         )
     return pieces[0].url
+
+
+def _warn_of_boilerplate(task: Task, index: ItemIndex, word_counts: Counter[int]) -> None:
+    """Name the items with discounted text, since a shortened copy that is frequent looks like boilerplate."""
+    num_documents = count_boilerplate(index, word_counts)
+    if not num_documents:
+        return
+    named = [
+        f"{index.items[item].name} ({count:,} documents)"
+        for item, count in num_documents.most_common(_MAX_NAMED_ITEMS)
+    ]
+    if len(num_documents) > len(named):
+        named.append(f"and {len(num_documents) - len(named):,} more")
+    task.warn(
+        f"Many documents hold the same piece of these items without the rest: {', '.join(named)}. Such a "
+        "piece counts as boilerplate, like a licence, and no document is dropped for it alone. If it is a "
+        "leak, add the piece to the evaluation set as an item of its own."
+    )
 
 
 @role("decontamination")
@@ -380,6 +400,8 @@ def run_filter(config: DecontaminateJobConfig, task: Task) -> None:
     word_counts = _sum_counts(tuple(task.inputs(config.counts))) if config.counts else None
     block = Decontaminate(replace(config.block, index_path=index_path), word_counts)
     run_blocks(task, [block], reader=config.reader, writer=config.writer)
+    if word_counts:
+        _warn_of_boilerplate(task, read_index(index_path), word_counts)
     prefix = "documents_with/"
     rows = [
         (key.removeprefix(prefix), count)

@@ -30,7 +30,7 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.samples.job_files import read_inputs
 
 _SEARCH = Workload(seconds_per_gb=1000)
-"""The cost of decoding and matching, per byte of token shards or examples."""
+"""The cost of decoding and matching, per GB of token shards or examples."""
 
 
 def trace_models(

@@ -1,8 +1,9 @@
 """Find the items of evaluation sets in texts, for decontamination and for scores on unseen items.
 
     rows ──items──> SearchedItem ──parts──> weighted words ──index──> ItemIndex
-                                                                  │
-    text ──words──> words ──lookup──> seeds ──alignment──> search ┴──> the items that the text holds
+                                                                          │
+                                                                          ▼
+    text ──words──> words ──lookup──> seeds ──alignment──────────────> search ──> the items in the text
 
 ``ngrams`` has the simpler rule of published recipes, under which any one shared n-gram is a match.
 

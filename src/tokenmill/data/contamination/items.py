@@ -27,7 +27,13 @@ _LABEL_COLUMN = re.compile(
     r"(^|_)(u?id|ids|idx|index|key|labels?|url|source|type|category|subject|level|split|role|from|lang|language"
     r"|start)$"
 )
-"""Columns and nested fields that describe an item, and are not part of its text."""
+"""Columns and nested fields that describe an item and are not part of its text, if their values are short."""
+_MAX_LABEL_WORDS = 7
+_MAX_LABEL_BYTES = 60
+"""This limit is for scripts without spaces."""
+_ADDRESS = re.compile(r"\S*://\S+|[!-~]{30,}")
+"""A URL, a path or a hash, which does not make a label long."""
+_CLASS_NAME = re.compile(r"[^\W\d_]{2}")
 _PROMPT_LABELS = re.compile(r"\A\s*(?:Question|Q|Problem):|\b(?:Answer|A|Solution):\s*\Z")
 _LISTED_CHOICE = re.compile(r"\n[ \t]*\(?[A-Z][.)]+ ")
 _CHOICES_HEADING = re.compile(r"\n(?:Choices|Options):\s*\Z")
@@ -56,14 +62,17 @@ class SearchedItem:
     """Further texts, which count only if they are long."""
 
 
-def item_of(row: Any, *, task: str, number: int, id_column: str = "id") -> SearchedItem:
-    """Return the item of a row, which is named by its ``number`` in the file if it has no id."""
-    name = name_row(row, number, id_column)
+def item_of(row: Any, *, task: str, number: int, is_all_text: bool = False) -> SearchedItem:
+    """Return the item of a row, which is named by its ``number`` in the file if it has no id.
+
+    ``is_all_text`` says that the user has selected the columns, so that none is left out as a label.
+    """
+    name = name_row(row, number)
     columns = _normalise_names(row if isinstance(row, Mapping) else {"turns": row})
     texts = {column: list(_list_texts(value)) for column, value in columns.items()}
     texts = {column: found for column, found in texts.items() if found}
-    # If no column with another name has text, the names were misleading.
-    texts = {column: found for column, found in texts.items() if not _LABEL_COLUMN.search(column)} or texts
+    if not is_all_text:
+        texts = _drop_labels(texts)
     if not texts:
         return SearchedItem(task=task, id=name, question="")
 
@@ -92,6 +101,10 @@ def item_of(row: Any, *, task: str, number: int, id_column: str = "id") -> Searc
             answers += found
         else:
             others += [text for text in found if len(text.split()) > 1 or not text.isascii()]
+    # The name of a class is the answer of a row that has no other. A class's number or letter is too common.
+    label = columns.get("label")
+    if not answers and question_column != "label" and isinstance(label, str) and _CLASS_NAME.search(label):
+        answers = [label]
     return SearchedItem(
         task=task,
         id=name,
@@ -151,6 +164,25 @@ def _normalise_name(name: str) -> str:
     return re.sub(r"[\s-]+|(?<=[a-z])(?=[A-Z])", "_", name.strip()).lower()
 
 
+def _is_label(column: str, texts: list[str]) -> bool:
+    """Return whether a column only describes an item. A ``source`` may also be the text to translate."""
+    if not _LABEL_COLUMN.search(column):
+        return False
+    word_lists = (_ADDRESS.sub("", text).split() for text in texts)
+    return all(
+        len(words) <= _MAX_LABEL_WORDS and len("".join(words).encode(errors="replace")) <= _MAX_LABEL_BYTES
+        for words in word_lists
+    )
+
+
+def _drop_labels(texts: dict[str, list[str]]) -> dict[str, list[str]]:
+    """Return the texts of a row without its labels, unless the question must be among those."""
+    kept = {column: found for column, found in texts.items() if not _is_label(column, found)}
+    if "source" in texts and list(kept) == ["target"]:  # a short sentence and its translation
+        return {"source": texts["source"], **kept}
+    return kept or texts
+
+
 def _choose_question(texts: Mapping[str, list[str]], columns: Mapping[str, Any]) -> str:
     """Return the question's column: one with a usual name, or else the first that has several words."""
     for column in (*_QUESTION_COLUMNS, *_PASSAGE_COLUMNS):
@@ -174,8 +206,9 @@ def _list_texts(value: Any) -> Iterator[str]:
             yield str(value)
     elif isinstance(value, Mapping):
         for name, inner in _normalise_names(value).items():
-            if not _LABEL_COLUMN.search(name):
-                yield from _list_texts(inner)
+            texts = list(_list_texts(inner))
+            if not _is_label(name, texts):
+                yield from texts
     elif isinstance(value, list | tuple):
         for inner in value:
             yield from _list_texts(inner)

@@ -3,7 +3,8 @@
 The result depends only on the index and the text. A part that is mostly boilerplate, such as a licence above
 a task, would match every document with that boilerplate. So a first pass may count how many documents cover
 each word, and ``discount_shared_words`` then lowers the weight of the words that many of them share. A whole
-copy of a part scores 1 under any weights, however often it occurs.
+copy of a part scores 1 under any weights, however often it occurs. Copies that lack only a few words, or an
+instruction that other items have too, are not boilerplate either.
 """
 
 import bisect
@@ -40,6 +41,8 @@ _MAX_DOCUMENTS_OF_OWN_TEXT = 8
 """A word loses weight if more documents than this cover it."""
 _MAX_EDIT_WORDS = 3
 """Up to this many rare words between shared ones are what the copies have edited, such as a name."""
+_MIN_WORDS_BESIDE_BOILERPLATE = 5
+"""Documents that lack less of a part hold the part itself, and not only its boilerplate."""
 
 
 @dataclass(frozen=True)
@@ -100,10 +103,28 @@ def discount_shared_words(index: ItemIndex, counts: Mapping[int, int]) -> ItemIn
 
     ``counts`` is the sum of ``count_covered_words`` over all documents.
     """
-    shared = [word for word, count in counts.items() if count > _MAX_DOCUMENTS_OF_OWN_TEXT]
-    if not shared:
+    boilerplate = list(_find_boilerplate(index, counts))
+    if not boilerplate:
         return index
     weights = index.weights.copy()
+    for part, part_counts in boilerplate:
+        excess = np.maximum(part_counts / _MAX_DOCUMENTS_OF_OWN_TEXT, 1)
+        weights[part["start"] : part["end"]] /= excess**2
+    return replace(index, weights=weights)
+
+
+def count_boilerplate(index: ItemIndex, counts: Mapping[int, int]) -> Counter[int]:
+    """Return how many documents share the discounted text of an item, by the item's position."""
+    num_documents: Counter[int] = Counter()
+    for part, part_counts in _find_boilerplate(index, counts):
+        item = int(part["item"])
+        num_documents[item] = max(num_documents[item], int(part_counts.max()))
+    return num_documents
+
+
+def _find_boilerplate(index: ItemIndex, counts: Mapping[int, int]) -> Iterator[tuple[np.void, Offsets]]:
+    """Yield each part that has boilerplate, with the number of documents that cover each of its words."""
+    shared = [word for word, count in counts.items() if count > _MAX_DOCUMENTS_OF_OWN_TEXT]
     for part in index.parts[np.unique(np.searchsorted(index.parts["end"], shared, "right"))]:
         part_counts = np.array([counts.get(word, 0) for word in range(part["start"], part["end"])])
         # An edited word counts as often as its neighbours. Otherwise an item that is often copied with other
@@ -111,9 +132,13 @@ def discount_shared_words(index: ItemIndex, counts: Mapping[int, int]) -> ItemIn
         padded = np.pad(part_counts, _MAX_EDIT_WORDS, constant_values=part_counts.max())
         windows = np.lib.stride_tricks.sliding_window_view(padded, _MAX_EDIT_WORDS + 1).max(axis=1)
         part_counts = np.lib.stride_tricks.sliding_window_view(windows, _MAX_EDIT_WORDS + 1).min(axis=1)
-        excess = np.maximum(part_counts / _MAX_DOCUMENTS_OF_OWN_TEXT, 1)
-        weights[part["start"] : part["end"]] /= excess**2
-    return replace(index, weights=weights)
+
+        # Measure what the documents lack by its weight, so that a template counts for next to nothing.
+        weights = index.weights[part["start"] : part["end"]]
+        lacking_weight = weights @ (1 - part_counts / part_counts.max())
+        usual_weight = np.median(weights[part_counts > _MAX_DOCUMENTS_OF_OWN_TEXT])
+        if lacking_weight >= _MIN_WORDS_BESIDE_BOILERPLATE * usual_weight:
+            yield part, part_counts
 
 
 def _find_copies(index: ItemIndex, words: WordSpans) -> Iterator[list[_Copy]]:

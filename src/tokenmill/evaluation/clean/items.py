@@ -33,7 +33,10 @@ _QUESTION_LABEL = re.compile(r"^(?:Question|Q): ", re.MULTILINE)
 _ANSWER_LABEL = re.compile(r"\n(?:Answer|A):\s*$")
 _WORD = re.compile(r"\w+")
 _MIN_SHARED = 0.7
-"""The share of a row's question, and of half of the prompt's, that both must have to be one question."""
+"""A row and a prompt ask the same question if the prompt has this share of the row's words.
+
+The shared words must also make up half this share of the prompt, which may add an instruction.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -156,7 +159,7 @@ def strip_prompt(item: Item | Problem, row_answers: Sequence[str] = ()) -> Searc
     else:
         answers = [item.choices[item.gold], *item.choices]
 
-    # The matcher takes listed choices out of the question. Their letters are no answers to search for.
+    # The matcher takes listed choices out of the question. Their letters are not answers to search for.
     answers = [answer for answer in answers if f"\n{answer.strip()}. " not in question]
     *earlier_parts, question = _QUESTION_LABEL.split(_ANSWER_LABEL.sub("", question))
     return SearchedItem(

@@ -80,7 +80,9 @@ def list_notes(searches: Searches) -> list[str]:
         names = ", ".join(models) if len(models) <= _MAX_NAMED_MODELS else f"{models[0]}, …, {models[-1]}"
         notes.append(f"Not searched for {names}: {text}.")
     if any(search.unfindable for search in searches.values()):
-        notes.append("Items that are too short to be recognized are not searched for, and are not unseen.")
+        notes.append(
+            "Items that are too short to be recognized are not searched for, and do not count as unseen."
+        )
     seen_sets = {
         frozenset((task, item_id) for task, items in search.seen.items() for item_id in items)
         for search in searches.values()

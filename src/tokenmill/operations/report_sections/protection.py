@@ -34,7 +34,10 @@ _CAUSES_AND_FIXES = {
         "no evaluation sets are given",
         "The data may contain benchmark items. In the shipped recipes, add --evaluation-sets NAME.",
     ),
-    "no_ngrams": ("no evaluation item is long enough to be found", "Lower ngram_words of the index."),
+    "no_ngrams": (
+        "no evaluation item is long enough to be found",
+        "Give the questions with their answers. If the index sets ngram_words, set it to 0.",
+    ),
 }
 """The cause and the fix to show for each reason why a block left documents unchecked."""
 _MAX_NAMED = 5
