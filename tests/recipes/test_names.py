@@ -35,6 +35,7 @@ NEEDED = {
     "inference.writing.run": {"prompts": ("a",)},
     "training.sweep.run": {"lines": {"a": ("first",)}},
     "evaluation.analysis.compare.run": {"variants": {"a": ("first",), "b": ("second",)}},
+    "evaluation.clean.scores.run": {"results": {"a": ("first",)}},
     "evaluation.follow.run": {"folder": "train", "last_step": 1},
     "evaluation.stored_answers.run": {"column": "answer"},
     "evaluation.analysis.publish.run": {"folder": "x"},
@@ -51,7 +52,8 @@ def test_every_entry_function_declares_its_input_and_output_ports(entry):
     function, cls = load_entry(entry)
     found = ports_of(function, cls(**NEEDED.get(entry.removeprefix("tokenmill."), {})))
     assert found is not None, f"{entry} has no @ports"
-    from_config_alone = ("sizing.run_vocabulary", "mixture.tasks.run")  # a budget; generated tasks
+    # These work from a budget, from generated tasks, and from benchmarks that they download.
+    from_config_alone = ("sizing.run_vocabulary", "mixture.tasks.run", "clean.items.run")
     assert bool(found.needs) != entry.endswith(from_config_alone)
     assert any(found.gives)
     written = re.findall(r"""task\.output\(f?"(\w+)/""", inspect.getsource(inspect.unwrap(function)))

@@ -59,7 +59,7 @@ def test_precompile_signature_parses_into_the_numba_types_of_a_real_call():
 
 
 def test_kernels_to_precompile_follow_the_block_options_and_order_of_the_recipe():
-    assert ".fast." in needed_by({"kind": "extract", "extractor": "fast"}, keep_prose=True)
+    assert ".fast." in needed_by({"kind": "extract", "extractor": "fast"}, keep_structure=True)
     assert ".fast." not in needed_by({"kind": "extract", "extractor": "trafilatura"}, keep_structure=True)
     assert needed_by({"kind": "mine.Short", "note": "gopher_quality"}) == ""
     for first, second in (("c4_quality", "gopher_quality"), ("gopher_quality", "c4_quality")):
