@@ -108,7 +108,7 @@ def score_models(
     start_run(run, RunMode.from_options(options), placement, telling, output)
     evaluation = Evaluation(run_dir=run_dir)
     if not options.dry_run:
-        row_warnings = [] if options.clean_scores else _list_trained_row_warnings(models, section)
+        row_warnings = _list_trained_row_warnings(models, section)
         evaluation = show_scores(run_dir, origins, row_warnings, output)
     if write_scores:
         write_scores(evaluation)

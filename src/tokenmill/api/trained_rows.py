@@ -26,7 +26,7 @@ def describe_trained_tasks(run: str, tasks: Sequence[str], sheet: str) -> list[s
             rows = f"the sheet {sheet} of {task}" if sheet and task.lower().endswith(".xlsx") else task
             warnings.append(
                 f"it was trained on {rows}, so its score says little about new questions. "
-                "Score held-out rows instead: --tasks FILE, or --sheet NAME; or add --clean-scores"
+                "Score held-out rows instead: --tasks FILE, or --sheet NAME. --clean-scores counts seen items"
             )
     return warnings
 
