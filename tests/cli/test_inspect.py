@@ -131,3 +131,17 @@ def test_inspect_shows_tokenized_documents_after_the_run_folder_is_moved(tmp_pat
     code, text = say(str(tmp_path / "moved"))
     assert code == 0, text
     assert ".tokens, document 0" in (tmp_path / "moved/inspect.html").read_text()
+
+
+def test_search_does_not_take_the_index_of_evaluation_items_for_its_own(tmp_path: Path) -> None:
+    path = tmp_path / "exam.jsonl"
+    path.write_text(json.dumps({"question": GOOD}))
+    entry = "tokenmill.data.decontaminate_jobs.run_index"
+    config = {"ngram_words": 5}
+    job = Job(
+        name="items", entry=entry, config=config, inputs={"items": "exam"}, sharding=Sharding(mode="whole")
+    )
+    run_recipe(
+        Recipe(name="r", inputs={"exam": (str(path),)}, jobs=(job,)), str(tmp_path / "run"), LocalExecutor()
+    )
+    assert "the run has no documents to search" in say(str(tmp_path / "run"), "--search", "page")[1]

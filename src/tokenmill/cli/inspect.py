@@ -136,9 +136,11 @@ def _has_scores(run_dir: str) -> bool:
 
 
 def _has_search_index(run_dir: str) -> bool:
+    from tokenmill.data.inspect.search import is_search_index
+
     manifests = (folder.manifest() or {} for folder in folders_of(run_dir).values())
     outputs = (output for manifest in manifests for output in manifest.get("outputs", ()))
-    return any(output["name"].startswith("index/") for output in outputs)
+    return any(is_search_index(output["name"]) for output in outputs)
 
 
 def _has_documents(run_dir: str) -> bool:

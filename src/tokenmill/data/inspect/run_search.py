@@ -80,7 +80,7 @@ class RunSearch:
         self._mask = masks.get(job)
         for name, folder in jobs.items():
             outputs = (folder.manifest() or {}).get("outputs", ())
-            indexes = [output for output in outputs if output["name"].startswith("index/")]
+            indexes = [output for output in outputs if search.is_search_index(output["name"])]
             for output in indexes:
                 self._add_group([folder.at(output["path"])], output["bytes"])
             if indexes:

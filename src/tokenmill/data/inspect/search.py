@@ -97,6 +97,11 @@ def run(config: SearchIndexConfig, task: Task) -> None:
     task.counters.add("index/documents", count)
 
 
+def is_search_index(output_name: str) -> bool:
+    """Return whether a job's output is a search index. Other kinds of index use the port ``index`` too."""
+    return output_name.startswith("index/") and output_name.endswith(".zip")
+
+
 def temporary_index_folder() -> AbstractContextManager[Path]:
     """Return a context manager for a temporary index folder, whose removal is retried if it fails.
 
