@@ -217,6 +217,22 @@ def write_rows(path, rows):
     return path
 
 
+@pytest.mark.parametrize("text_columns", ["body", "body+note"])
+@pytest.mark.parametrize(("action", "titles"), [("drop", ["A title"]), ("mask", ["A title", "Quiz: …?"])])
+def test_items_in_other_columns_are_dropped_or_masked(tmp_path, text_columns, action, titles):
+    rows = [
+        {"title": title, "body": f"Page {len(title)}", "note": "A note"}
+        for title in ("A title", f"Quiz: {LONG}")
+    ]
+    with (tmp_path / "items.ngrams").open("wb") as file:
+        write_index(file, index_rows(ROWS[:1]))
+    block = Decontaminate(DecontaminateConfig(index_path=file.name, action=action, replacement="…"))
+    documents = tokenmill.read_documents(f"{write_rows(tmp_path / 'rows.jsonl', rows)}#text={text_columns}")
+    kept = [document for batch in block.run_batches(iter([list(documents)])) for document in batch]
+    assert [document.metadata["title"] for document in kept] == titles
+    assert all(document.text.startswith("Page") for document in kept)
+
+
 def test_index_of_only_unfindable_items_is_refused(make_task, whole, tmp_path):
     task = make_task("items", items=whole(write_rows(tmp_path / "exam.jsonl", [{"question": SHORT}])))
     with pytest.raises(InputError, match="long and distinct enough") as refusal:

@@ -11,11 +11,12 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.data.contamination import ngrams
+from tokenmill.data.contamination.columns import append_columns, clip_spans, list_column_texts, mask_columns
 from tokenmill.data.contamination.index import SHOWN_CHARACTERS, ItemIndex, read_index
 from tokenmill.data.contamination.search import discount_shared_words, find_items
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.row_text import Span, read_cells
+from tokenmill.data.row_text import RowText, Span, read_cells
 from tokenmill.errors import ConfigError, InputError
 
 _MAX_SHOWN = 8  # example matches that are kept for the report
@@ -76,33 +77,41 @@ class Decontaminate(Filter, takes_batches=True):
 
     def judge(self, document: Document) -> str | None:
         """Drop or mask a contaminated document, and record the best matching item in its metadata."""
-        spans = self._search(document, document)
-        if not spans:
-            return None
-        if self._config.action == "drop":
-            return "contaminated"
-        # Cut the text at the ends of each span, so that the odd pieces are the matches.
-        cuts = [0, *itertools.chain.from_iterable(spans), len(document.text)]
-        pieces = [document.text[start:end] for start, end in itertools.pairwise(cuts)]
-        is_masked = [index % 2 == 1 for index in range(len(pieces))]
-        self.remove_pieces(document, pieces, is_masked, self._config.replacement)
-        return None if document.text.strip() else "contaminated"
+        return self._judge_text(document, None)
 
     def judge_row(self, document: Document) -> str | None:
         """Search the text of all columns of a table row, and drop or mask the row if it is contaminated.
 
         All columns count, since a model also trains on system messages and tool calls.
         """
-        row = read_cells(document)
-        if row is None:
-            return self.judge(document)
-        # The metadata names the language, which selects the word splitter.
-        spans = self._search(Document(document.id, row.full_text, metadata=document.metadata), document)
+        return self._judge_text(document, read_cells(document))
+
+    def _judge_text(self, document: Document, row: RowText | None) -> str | None:
+        """Judge a document's text, or else the cells of its row, together with its other columns."""
+        text = document.text if row is None else row.full_text
+        # The rule of the papers looks at no other column.
+        has_items = isinstance(self.index, ItemIndex) and not self.changes_nothing
+        columns = list_column_texts(document, row) if has_items else []
+        searched = document
+        if row is not None or columns:
+            # The metadata names the language, which selects the word splitter.
+            searched = Document(document.id, append_columns(text, columns), metadata=document.metadata)
+        spans = self._search(searched, document)
         if not spans:
             return None
         if self._config.action == "drop":
             return "contaminated"
-        row.replace_spans(document, spans, self._config.replacement)
+        replacement = self._config.replacement
+        text_spans = clip_spans(spans, 0, len(text))
+        if row is None:
+            # Cut the text at the ends of each span, so that the odd pieces are the matches.
+            cuts = [0, *itertools.chain.from_iterable(text_spans), len(text)]
+            pieces = [text[start:end] for start, end in itertools.pairwise(cuts)]
+            is_masked = [index % 2 == 1 for index in range(len(pieces))]
+            self.remove_pieces(document, pieces, is_masked, replacement)
+        else:
+            row.replace_spans(document, text_spans, replacement)
+        mask_columns(document, columns, spans, len(text) + 1, replacement)
         return None if document.text.strip() else "contaminated"
 
     def _search(self, searched: Document, document: Document) -> list[Span]:

@@ -26,6 +26,7 @@ from tokenmill import storage
 from tokenmill.config.values import added, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import run_blocks
+from tokenmill.data.contamination.columns import append_columns, list_column_texts
 from tokenmill.data.contamination.index import (
     EXTENSION,
     MAX_ITEMS,
@@ -324,7 +325,8 @@ def run_counts(config: CountsConfig, task: Task) -> None:
     for batch in read_batches(pieces_of(task, config.reader.input), config.reader, account):
         for document in batch:
             row = read_cells(document) if has_joined_text(document) else None
-            count_covered_words(index, document.text if row is None else row.full_text, counts)
+            text = document.text if row is None else row.full_text
+            count_covered_words(index, append_columns(text, list_column_texts(document, row)), counts)
     with task.output(f"counts/{task.shard_name}.json") as output:
         output.write(orjson.dumps({"version": _COUNTS_VERSION, "counts": sorted(counts.items())}))
 
