@@ -20,7 +20,9 @@ from tokenmill.run_folder.jobs.job import Job, list_blocks
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.reporting.markup import Html
 
-_AT = r"(?:@|%(?:25)?40|&#0*64;|&#x0*40;|&commat;|\\u0040)"
+OTHER_AT_SIGNS = r"＠|﹫|%(?:25)?40|&#0*64;|&#[xX]0*40;|&commat;|\\u0040"
+"""A pattern for the at sign as East Asian text, URLs, HTML and JSON write it."""
+_AT = f"(?:@|{OTHER_AT_SIGNS})"
 _ADDRESS_CHARACTER = r"""[^\s@<>(),;:"/?&=]"""
 _SEPARATOR = r"(?:[ \xa0\u2009\u202f()（）./+\u2010-\u2013\u2212－-]|%2[0B89]|&nbsp;)"
 _HAS_AT = lazy_pattern(_AT)

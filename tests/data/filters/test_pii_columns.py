@@ -126,3 +126,16 @@ def test_mask_hides_a_number_of_any_form_after_a_label(text):
 
 def test_mask_hides_an_address_that_an_excerpt_has_cut():
     assert Mask().text("Write to ann.le … (900 characters)") == "Write to  … (900 characters)"
+
+
+@pytest.mark.parametrize("at", ["%40", "&#64;", "&#x40;", "＠"])
+def test_address_with_another_at_sign_is_replaced_only_by_version_5(at):
+    address = f"ann.lee{at}gmail.com"
+    spared = f"logo{at}2x.png `root{at}gmail.com` x.org%2F{at}ann.lee"
+    template = f"{spared} https://shop.org/u?mail={{0}}&a=1, {{0}} or `{{0}}`."
+    text = template.format(address)
+    document = clean(Document(address, text, metadata={"title": f"From {address}"}))
+    assert (document.text, document.metadata) == (template.format("EMAIL"), {"title": "From EMAIL"})
+    assert document.id == replace_all_parts(address)
+    assert Mask().text(f"From {address}") == "From [email]"
+    assert clean(Document("a", text), version=4).text == text

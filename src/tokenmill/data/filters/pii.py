@@ -7,8 +7,8 @@ matter.
 
 The patterns here are version 1 of the rules, which the published recipes use. ``pii_rules``, ``pii_emails``,
 ``pii_numbers`` and ``pii_phones`` have version 4. Version 5, the default, applies these to the other columns,
-the id and the URL too (see ``pii_columns``). A *cue* is a word near a number, such as "phone" or "card", that
-shows what the number is.
+the id and the URL too (see ``pii_columns``), and reads other spellings of the at sign. A *cue* is a word near
+a number, such as "phone" or "card", that shows what the number is.
 """
 
 import bisect
@@ -41,6 +41,8 @@ _OPTIONS_OF_VERSION_4 = (
     *("ibans", "iban_replacements", "phone_regions"),
 )
 """The options that version 1 of the rules does not support."""
+_MAX_CONTEXT = 200
+"""No rule for code looks at more characters than this beside an e-mail address."""
 _MAX_COUNTERS = 200
 """Limits the counters of changed columns, since each row may have other keys."""
 _ENDS_A_STRING = re.compile(r"""["'`\\{}\r\n]|\*/""")
@@ -107,7 +109,7 @@ class PiiConfig:
     Version 1 has the rules of the published recipes. Version 4 keeps version numbers, file names and the
     examples in code. It also replaces IPv6 addresses, card numbers, IBANs, e-mail addresses in any script
     and, with ``phones``, national numbers. Both change only the text. Version 5 has the rules of version 4,
-    and also cleans all other columns, the id and the URL.
+    finds addresses whose at sign is encoded or full-width, and cleans all other columns, the id and the URL.
     """
     cards: bool = added(True)
     """Replace the numbers of payment cards (version 4)."""
@@ -179,7 +181,7 @@ class Pii(Filter, takes_batches=True):
 
     rewrite_unit = "cell"
 
-    def __init__(self, config: PiiConfig) -> None:
+    def __init__(self, config: PiiConfig, *, is_for_columns: bool = False) -> None:
         super().__init__(config.kind)
         self._config = config
         self._document = Document("", "")  # the current document, whose language and URL the phone rule needs
@@ -200,11 +202,12 @@ class Pii(Filter, takes_batches=True):
         ]
         self._rules = [rule for is_on, rule in rules if is_on]
         self._columns = None
-        if config.version >= 5:
+        if config.version >= 5 and not is_for_columns:
             # The other columns of a source file, such as its author, are not code. Code that another column
             # quotes is no reason to drop the text.
             in_code = "replace" if config.in_code == "drop" else config.in_code
-            text_block = Pii(replace(config, version=4, source_code=False, max_found=-1, in_code=in_code))
+            column_config = replace(config, source_code=False, max_found=-1, in_code=in_code)
+            text_block = Pii(column_config, is_for_columns=True)
             text_block.tally = self.tally
             self._columns = ColumnCleaner(text_block.judge, text_block.judge_row, config.skip_columns)
 
@@ -291,6 +294,11 @@ class Pii(Filter, takes_batches=True):
     def _find_emails(self, text: str) -> Iterator[_Span]:
         if self._config.version == 1:
             return emails(text)
+        if self._config.version == 4:
+            return self._find_plain_emails(text)
+        return pii_emails.find_with_other_at_signs(text, self._find_plain_emails)
+
+    def _find_plain_emails(self, text: str) -> Iterator[_Span]:
         is_source = self._config.source_code
         spans = pii_emails.find_emails(text)
         return (pii_source.trim_email(text, *span, is_source=is_source) for span in spans)
@@ -367,6 +375,12 @@ class Pii(Filter, takes_batches=True):
             return False
         if pii_source.is_example(name, text, *span):
             return False
+        if name == "emails" and "@" not in text[slice(*span)]:
+            start, end = span
+            before = text[max(0, start - _MAX_CONTEXT) : start]
+            address = pii_emails.decode_at_sign(text[start:end])
+            text = before + address + text[end : end + _MAX_CONTEXT]
+            span = (len(before), len(before) + len(address))
         return pii_rules.is_personal_in_code(name, text, *span)
 
 

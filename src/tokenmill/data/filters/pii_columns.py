@@ -24,10 +24,12 @@ from tokenmill.data.row_text import RowText
 from tokenmill.data.text.json_text import make_keys_unique
 from tokenmill.run_folder.masking import Mask
 
-_MAY_MATCH = lazy_pattern(r"[@%\\]|\d\D{0,4}\d\D{0,4}\d|:[0-9A-Fa-f]*:")
+_MAY_MATCH = lazy_pattern(r"[@＠﹫%\\]|&#|&commat;|\d\D{0,4}\d\D{0,4}\d|:[0-9A-Fa-f]*:")
 _URL = lazy_pattern(r"(?:[A-Za-z][\w+.-]*://|www\.|tel:)\S+")
 _NAME_KEY = lazy_pattern(r"(?i:(?:.*[\W_])?(?:id|url|uri)s?)|duplicate_of|.*[a-z]I[dD]s?")
 """Matches the keys whose values name something, such as ``customer_id``, and so must stay distinct."""
+_WITH_ENTITY = lazy_pattern(r"(?<![^/?&#=])[^/?&#=]++&(?:#[xX]?\d+|commat);[^/?&#=]+")
+"""Matches two parts of a name with an HTML entity between them, as in ``ann&#64;mail.org``."""
 _CODE = lazy_pattern(r"\w[\w.-]*")
 _PLAIN_NUMBER = lazy_pattern(r"-?[1-9]\d*(?:\.\d+)?")
 _MAX_CACHED_CHARACTERS = 200
@@ -199,6 +201,9 @@ class ColumnCleaner:
         """Give a pseudonym to each part of an id or a URL that holds personal data."""
         if not _MAY_MATCH.search(name) or not _may_hold_match(key, name):
             return name
+        for match in _WITH_ENTITY.finditer(name):
+            if self._is_personal("", match[0]):
+                name = name.replace(match[0], replace_all_parts(match[0]))
         pieces = []
         copied_until = 0
         for part in PART.finditer(name):

@@ -4,10 +4,12 @@ The search starts at each ``@``. It reads the domain forwards and the local part
 ``pii_rules.narrow_email`` reject version numbers and file names.
 """
 
-from collections.abc import Iterator
+import bisect
+from collections.abc import Callable, Iterator
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.pii_rules import Span, narrow_email
+from tokenmill.run_folder.masking import OTHER_AT_SIGNS
 
 _LATIN = "A-Za-zÀ-ÖØ-öø-\u02af\u0300-\u036f\u1e00-\u1eff"
 _SPACED = (
@@ -23,6 +25,9 @@ _UNSPACED = "\u0e01-\u0e4e\u3041-\u30fa\u30fc\u3400-\u9fff\uac00-\ud7a3"
 _MAX_LOCAL_LENGTH = 64
 
 _AT = lazy_pattern(r"@(?<=[^\s@]@)(?=[^\s@.]{1,63}\.\S)")
+_OTHER_AT = lazy_pattern(OTHER_AT_SIGNS)
+_BEFORE_HANDLE = ("%2F", "%2f", "%20")
+"""After an encoded slash or space, an at sign starts the name of an account or a package."""
 _DOMAINS = (
     # Latin first, so that a word of another script after the address is not taken for a part of it.
     lazy_pattern(rf"(?:[0-9{_LATIN}][0-9{_LATIN}-]{{0,62}}+\.){{1,16}}[0-9{_LATIN}][0-9{_LATIN}-]{{0,62}}"),
@@ -59,6 +64,34 @@ def find_emails(text: str) -> Iterator[Span]:
         if span:
             previous_end = span[1]
             yield span
+
+
+def find_with_other_at_signs(text: str, find: Callable[[str], Iterator[Span]]) -> Iterator[Span]:
+    """Yield the spans in ``text`` of the addresses that ``find`` sees once all at signs are written as @.
+
+    >>> list(find_with_other_at_signs("?to=ann%40mail.org or bob＠mail.org", find_emails))
+    [(4, 18), (22, 34)]
+    """
+    pieces = []
+    positions = []  # of the decoded signs in the decoded text
+    shifts = [0]  # the number of characters that decoding has removed, after each sign
+    copied_until = 0
+    for match in _OTHER_AT.finditer(text):
+        if not text.endswith(_BEFORE_HANDLE, 0, match.start()):
+            pieces.append(text[copied_until : match.start()])
+            positions.append(match.start() - shifts[-1])
+            shifts.append(shifts[-1] + len(match[0]) - 1)
+            copied_until = match.end()
+    for start, end in find("@".join([*pieces, text[copied_until:]])):
+        yield (
+            start + shifts[bisect.bisect_left(positions, start)],
+            end + shifts[bisect.bisect_left(positions, end)],
+        )
+
+
+def decode_at_sign(address: str) -> str:
+    """Return an address with a plain @."""
+    return address if "@" in address else _OTHER_AT.sub("@", address)
 
 
 def _read_address(text: str, first: int, at: int) -> Span | None:
