@@ -30,6 +30,22 @@ def test_condition_of_the_earlier_run_must_be_repeated_or_turned_off(tmp_path):
     assert [any(job.name == "where" for job in recipe.jobs) for recipe in loaded] == [True, False]
 
 
+def test_fixes_name_the_flags_threshold_and_filter(tmp_path):
+    for name in ("first", "second"):
+        (tmp_path / f"{name}.jsonl").write_text(json.dumps({"text": f"The {name} month."}))
+    (tmp_path / "monthly_rule.py").write_text("def judge(document):\n    return True\n")
+    function = f"{tmp_path}/monthly_rule.py:judge"
+    first = {"data": f"{tmp_path}/first.jsonl", "threshold": 0.8, "filter": function}
+    tokenmill.run("documents", tmp_path / "run", executor="local", **first)
+    second = [f"inputs.documents={tmp_path}/second.jsonl", f"inputs.earlier={tmp_path}/run"]
+    with pytest.raises(ConfigError) as caught:
+        recipes.load_recipe("documents", second)
+    assert (caught.value.got, caught.value.fix) == ("the default threshold", "--threshold 0.8")
+    with pytest.raises(ConfigError) as caught:
+        recipes.load_recipe("documents", [*second, "jobs.clusters.config.threshold=0.8"])
+    assert f"add --filter {function};" in caught.value.fix
+
+
 @pytest.mark.slow
 def test_blocklists_of_the_earlier_run_must_be_repeated_or_turned_off(tmp_path):
     (tmp_path / "banned.txt").write_text("banned.test\n")

@@ -49,6 +49,8 @@ class RecipeDraft:
     """Every ``--set``, with its full key."""
     pending_overrides: tuple[Override, ...] = ()
     """The overrides that are not applied yet, because they name a job that a pass has yet to add."""
+    flags_by_key: Mapping[str, str] = field(default_factory=dict)
+    """The recipe's own flags that set one key each, such as ``--threshold``, for the fixes of errors."""
     benchmarks: Mapping[str, Any] | None = None
     """The section ``benchmarks``, if the recipe has one."""
     budget: Mapping[str, Any] | None = None

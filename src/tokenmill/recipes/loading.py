@@ -248,8 +248,9 @@ def read_draft(values: yaml_values.Values, overrides: Sequence[str], *, need_inp
         raise ConfigError(
             "the recipe has no jobs", where=values.place.source, expected="jobs: {name: {entry: ...}}"
         )
-    # These two calls only validate the sections `options` and `tracking`.
-    read_options(values)
+    options = filter(None, read_options(values).values())
+    flags = {option.key: f"--{option.name}" for option in options if isinstance(option.key, str)}
+    # This call only validates the section `tracking`.
     build(TrackingConfig, file.tracking or {}, values.place.at("tracking"))
     jobs = rename_entries(file.jobs)
     draft = RecipeDraft(
@@ -264,6 +265,7 @@ def read_draft(values: yaml_values.Values, overrides: Sequence[str], *, need_inp
         optional_inputs=frozenset(optional),
         overrides=tuple(parsed),
         pending_overrides=pending,
+        flags_by_key=flags,
         benchmarks=file.benchmarks if "benchmarks" in values.mapping else None,
         language=file.language,
         budget=file.budget,

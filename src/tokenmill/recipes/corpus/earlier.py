@@ -174,7 +174,7 @@ def continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
     crawl_input = _find_crawl(draft, signing_job if signing_job in draft.jobs else comparing_job)
     draft = _with_index(draft, comparing_job, runs)
     # These checks need the complete configs, so they run after the recipe is built.
-    hash_check = functools.partial(_refuse_other_hashes, runs, signing_job, where)
+    hash_check = functools.partial(_refuse_other_hashes, runs, signing_job, where, draft.flags_by_key)
     checks = [hash_check]
     has_typed_languages = any(override.path[-1] == "languages" for override in draft.overrides)
     if draft.language is None and not has_typed_languages:
@@ -433,7 +433,9 @@ def _with_hash_bits(draft: RecipeDraft, runs: Sequence[_EarlierRun], signing: st
     return draft.with_job(signing, {**draft.jobs[signing], "config": {**options, key: earlier_bits}})
 
 
-def _refuse_other_hashes(runs: Sequence[_EarlierRun], signing: str, where: str, recipe: Recipe) -> None:
+def _refuse_other_hashes(
+    runs: Sequence[_EarlierRun], signing: str, where: str, flags_by_key: Mapping[str, str], recipe: Recipe
+) -> None:
     """Raise ConfigError if an earlier run's signatures were computed with other MinHash settings.
 
     The job that compares the signatures would report this only hours later.
@@ -457,15 +459,35 @@ def _refuse_other_hashes(runs: Sequence[_EarlierRun], signing: str, where: str, 
                 f"exact_words={str(_get(new_config, 'exact_words')).lower()}",
             )
         if differing:
-            settings = [f"jobs.{signing}.config.{key}={_get(earlier_config, key)}" for key in differing]
+            values = {f"jobs.{signing}.config.{key}": _get(earlier_config, key) for key in differing}
             raise ConfigError(
                 "an earlier run's MinHash signatures were computed with other settings",
                 where=where,
-                expected=", ".join(f"{key}: {_get(earlier_config, key)}" for key in differing)
-                + f", as in {run.url}",
-                got=", ".join(f"{key}: {_get(new_config, key)}" for key in differing),
-                fix=" ".join(f"--set {setting}" for setting in settings),
+                expected=f"{_describe_options(earlier_config, differing)}, as in {run.url}",
+                got=_describe_options(new_config, differing),
+                fix=_format_settings(values, flags_by_key),
             )
+
+
+def _describe_options(config: Mapping[str, Any], keys: Sequence[str]) -> str:
+    """Return the values of some MinHash options. A threshold of 0 means that none was given."""
+    values = ((key, _get(config, key)) for key in keys)
+    return ", ".join(
+        "the default threshold" if key == "threshold" and not value else f"{key}: {value}"
+        for key, value in values
+    )
+
+
+def _format_settings(values: Mapping[str, Any], flags_by_key: Mapping[str, str]) -> str:
+    """Return what to type so that some keys get these values, with the recipe's flags where it has them."""
+    settings = []
+    omission = ""
+    for key, value in values.items():
+        if key.endswith(".threshold") and not value:
+            omission = f"leave out {flags_by_key.get(key, key)}"
+        else:
+            settings.append(f"{flags_by_key[key]} {value}" if key in flags_by_key else f"--set {key}={value}")
+    return ", and add ".join(filter(None, [omission, " ".join(settings)]))
 
 
 def _refuse_forgotten_languages(run: _EarlierRun, recipe: Recipe) -> None:

@@ -4,6 +4,7 @@ Otherwise the second month of a corpus would hold the domains, licences or rows 
 excluded. A filter may change from month to month, but only if the command names its new value.
 """
 
+import os
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -47,10 +48,10 @@ def refuse_forgotten_filters(run_url: str, draft: RecipeDraft, recipe: Recipe) -
             key = f"jobs.{job}.config.blocks.{kind}.{option}"
             # A job that runs only if its option is set, as `where` does, accepts no empty value.
             without = (key, default) if job in draft.jobs else (f"jobs.{job}.when", False)
-            changes.append((Override.from_value(key, earlier_value), Override.from_value(*without)))
+            changes.append((_format_set(key, earlier_value), _format_set(*without)))
     if changes:
-        as_before = " ".join(f"--set {shlex.quote(override)}" for override, _ in changes)
-        defaults = " ".join(f"--set {shlex.quote(override)}" for _, override in changes)
+        as_before = " ".join(setting for setting, _ in changes)
+        defaults = " ".join(setting for _, setting in changes)
         raise ConfigError(
             "the earlier run has filters that this command does not repeat",
             where=run_url,
@@ -58,28 +59,48 @@ def refuse_forgotten_filters(run_url: str, draft: RecipeDraft, recipe: Recipe) -
         )
 
 
+def _format_set(key: str, value: Any) -> str:
+    return f"--set {shlex.quote(Override.from_value(key, value))}"
+
+
+def _format_filter(blocks: Sequence[Mapping[str, Any]]) -> str:
+    """Return the flags ``--filter`` that give these blocks, or ``--set`` if the flag cannot give them."""
+    flags = []
+    for block in blocks:
+        name = str(block.get("function"))
+        module, _, function = name.rpartition(".")
+        file = os.path.join(block.get("folder", ""), f"{module}.py")
+        if block.get("folder") or os.path.isfile(file):
+            name = f"{file}:{function}"
+        has_options = not block.keys() <= {"kind", "function", "folder"}
+        if block.get("kind") != "lambda" or has_options or "," in name:
+            return _format_set(".".join(FILTER_BLOCKS), blocks)
+        flags.append(f"--filter {shlex.quote(name)}")
+    return " ".join(flags)
+
+
 def _compare_lists(
     earlier_inputs: Mapping[str, Sequence[str]], draft: RecipeDraft, recipe: Recipe
-) -> list[tuple[Override, Override]]:
-    """Return the overrides for the earlier and the default URL lists, if a user's own lists would be lost."""
+) -> list[tuple[str, str]]:
+    """Return the flags for the earlier and the default URL lists, if a user's own lists would be lost."""
     earlier_lists = list(earlier_inputs.get(_LISTS_INPUT, ()))
     is_typed = any(_LISTS_INPUT in override.path for override in draft.overrides)
     if is_typed or all(_SHIPPED_LISTS in url for url in earlier_lists):
         return []
     key = f"inputs.{_LISTS_INPUT}"
     default_lists = list(recipe.inputs.get(_LISTS_INPUT, ()))
-    return [(Override.from_value(key, earlier_lists), Override.from_value(key, default_lists))]
+    return [(_format_set(key, earlier_lists), _format_set(key, default_lists))]
 
 
 def _compare_custom_filters(
     earlier_jobs: Sequence[Mapping[str, Any]], draft: RecipeDraft
-) -> list[tuple[Override, Override]]:
-    """Return the overrides with and without the earlier run's ``--filter``, if this command has none."""
+) -> list[tuple[str, str]]:
+    """Return the flags with and without the earlier run's ``--filter``, if this command has none."""
     if any(override.path[:2] == FILTER_BLOCKS[:2] for override in draft.overrides):
         return []
     key = ".".join(FILTER_BLOCKS)
     return [
-        (Override.from_value(key, job["config"]["blocks"]), Override.from_value(key, []))
+        (_format_filter(job["config"]["blocks"]), _format_set(key, []))
         for job in earlier_jobs
         if job["name"] == FILTER_JOB
     ]
