@@ -207,6 +207,12 @@ def test_small_source_that_loses_most_rows_is_printed_among_many_large_ones(caps
     assert "39 more sources" in output
 
 
+def test_remainder_of_one_reason_is_named(capsys):
+    jobs = [job("clean", "files", news=(10, 7), forum=(5, 0)), job("dedup", "clean.documents", news=(7, 6))]
+    print_sources(list_source_rows(jobs))
+    assert "-3 clean: bad, -1 dedup: bad" in capsys.readouterr().out
+
+
 @pytest.mark.not_quick
 def test_fine_tuning_reads_the_final_documents_of_a_run(tables):
     command(

@@ -225,7 +225,8 @@ def _describe_source(row: Mapping[str, Any]) -> str:
     if row["dropped"]:
         reason, count = row["dropped"][0]
         num_others = count_dropped(row) - count
-        text += f"  {-count:,} {reason}" + (f", {-num_others:,} other" if num_others else "")
+        others = next((name for name, number in row["dropped"][1:] if number == num_others), "other")
+        text += f"  {-count:,} {reason}" + (f", {-num_others:,} {others}" if num_others else "")
     return text
 
 
