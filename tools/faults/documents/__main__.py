@@ -41,7 +41,7 @@ STATUS_SECONDS = 3
 
 def plant(crawl: Sequence[Path], folder: Path, faults: Sequence[str]) -> list[str]:
     """Copy a crawl, with a page for each fault at the end of its first files; returns their URLs."""
-    folder.mkdir()
+    folder.mkdir(parents=True)
     for path in crawl:
         (folder / path.name).write_bytes(path.read_bytes())
     urls = [f"http://site{number}.example/planted/{fault}" for number, fault in enumerate(faults)]
@@ -128,15 +128,16 @@ def main() -> int:
         parser.error(f"{options.input} has no *.warc.gz files: name a folder with real pages by --input")
     print_versions()
     with work_folder(options.work) as folder:
-        plant(crawl, folder / "clean", [])
-        clean = ["--set", f"inputs.crawl={folder}/clean"]
+        # Both folders have the same name, since documents record it as their source.
+        plant(crawl, folder / "clean/crawl", [])
+        clean = ["--set", f"inputs.crawl={folder}/clean/crawl"]
         run_cli("run", "web", *clean, "--run-dir", folder / "reference", env=driver_environment(), cwd=ROOT)
-        urls = plant(crawl, folder / "planted", options.faults)
+        urls = plant(crawl, folder / "planted/crawl", options.faults)
         executor = ["--executor", options.executor]
         if options.executor == "slurm":
             executor = slurm_options(folder / "site.yaml")
         recipe = failing_recipe(folder / "web.yaml", options.hang_seconds)
-        planted = ["--set", f"inputs.crawl={folder}/planted"]
+        planted = ["--set", f"inputs.crawl={folder}/planted/crawl"]
         if options.files:  # among so few pages, the planted ones are more than a job tolerates by default
             planted += ["--set", "jobs.filter.tolerance.broken_share=0.05"]
         rows = run_planted(folder / "run", [recipe, *planted, *executor], urls)
