@@ -89,7 +89,7 @@ class Decontaminate(Filter, takes_batches=True):
     def _judge_text(self, document: Document, row: RowText | None) -> str | None:
         """Judge a document's text, or else the cells of its row, together with its other columns."""
         text = document.text if row is None else row.full_text
-        # The rule of the papers looks at no other column.
+        # The rule of the papers searches no other column.
         has_items = isinstance(self.index, ItemIndex) and not self.changes_nothing
         columns = list_column_texts(document, row) if has_items else []
         searched = document

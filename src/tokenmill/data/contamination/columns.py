@@ -38,7 +38,8 @@ def _find_texts(address: Address, value: Any) -> Iterator[ColumnText]:
         if " " in value or "\n" in value or not value.isascii():  # some scripts have no spaces
             yield address, value
     elif isinstance(value, dict | list):
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, item in items:
             yield from _find_texts((*address, key), item)
 
 

@@ -42,7 +42,7 @@ _OPTIONS_OF_VERSION_4 = (
 )
 """The options that version 1 of the rules does not support."""
 _MAX_CONTEXT = 200
-"""No rule for code looks at more characters than this beside an e-mail address."""
+"""No rule for code reads more characters than this beside an e-mail address."""
 _MAX_COUNTERS = 200
 """Limits the counters of changed columns, since each row may have other keys."""
 _ENDS_A_STRING = re.compile(r"""["'`\\{}\r\n]|\*/""")
