@@ -145,6 +145,7 @@ def test_question_that_leaks_often_without_its_instruction_is_no_boilerplate(cop
         ({"question_id": 81, "category": "writing", "turns": ["q", "a"]}, ("81", "q", ("a",))),
         ({"question": "q", "choices": ["a", "7"], "answer": 1}, ("row 3", "q", ("a", "7"))),
         ({"source": LONG, "summary": "a", "url": f"https://example.com/{'x' * 80}"}, ("row 3", LONG, ("a",))),
+        ({"source": LONG, "Frage": SHORT, "answer": "a"}, ("row 3", SHORT, ("a",))),
         ({"subject": CHINESE, "answer": "a"}, ("row 3", CHINESE, ("a",))),
         ({"pair": {"source": LONG, "lang": "en"}}, ("row 3", LONG, ())),
         ({"source": "q", "target": "a", "lang": "en"}, ("row 3", "q", ("a",))),

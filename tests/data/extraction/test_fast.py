@@ -101,12 +101,12 @@ def test_html_scanner_ends_a_link_closed_inside_a_block_at_its_closing_tag():
     assert scan("<a href=x><div>one</a> two</div>").blocks["link_bytes"].tolist() == [3]
 
 
-@pytest.mark.not_quick
 @compiled
 def call_word_groups(data, start, end, known_names):
     return word_groups(data, start, end, known_names)
 
 
+@pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

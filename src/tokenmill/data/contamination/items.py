@@ -189,7 +189,8 @@ def _choose_question(texts: Mapping[str, list[str]], columns: Mapping[str, Any])
         if column in texts and not isinstance(columns[column], int | float):
             return column
     candidates = [column for column in texts if not _ANSWER_COLUMN.search(column) or "context" in column]
-    for column in candidates:
+    # A column such as ``source`` may hold a long citation, so it comes last.
+    for column in sorted(candidates, key=lambda column: bool(_LABEL_COLUMN.search(column))):
         if len(texts[column][0].split()) > 3:
             return column
     return max(candidates or texts, key=lambda column: len(texts[column][0]))

@@ -28,6 +28,8 @@ _AT = lazy_pattern(r"@(?<=[^\s@]@)(?=[^\s@.]{1,63}\.\S)")
 _OTHER_AT = lazy_pattern(OTHER_AT_SIGNS)
 _BEFORE_HANDLE = ("%2F", "%2f", "%20")
 """After an encoded slash or space, an at sign starts the name of an account or a package."""
+_BEFORE_ENCODED_ADDRESS = lazy_pattern(r"(?i).*%(?:2[06CF]|3[ADF])(?=.+%40)")
+"""Matches a percent-encoded text up to the last separator before an address, such as a slash or a space."""
 _DOMAINS = (
     # Latin first, so that a word of another script after the address is not taken for a part of it.
     lazy_pattern(rf"(?:[0-9{_LATIN}][0-9{_LATIN}-]{{0,62}}+\.){{1,16}}[0-9{_LATIN}][0-9{_LATIN}-]{{0,62}}"),
@@ -71,6 +73,8 @@ def find_with_other_at_signs(text: str, find: Callable[[str], Iterator[Span]]) -
 
     >>> list(find_with_other_at_signs("?to=ann%40mail.org or bob＠mail.org", find_emails))
     [(4, 18), (22, 34)]
+    >>> list(find_with_other_at_signs("q=see%20ann%40mail.org", find_emails))
+    [(8, 22)]
     """
     pieces = []
     positions = []  # of the decoded signs in the decoded text
@@ -83,10 +87,10 @@ def find_with_other_at_signs(text: str, find: Callable[[str], Iterator[Span]]) -
             shifts.append(shifts[-1] + len(match[0]) - 1)
             copied_until = match.end()
     for start, end in find("@".join([*pieces, text[copied_until:]])):
-        yield (
-            start + shifts[bisect.bisect_left(positions, start)],
-            end + shifts[bisect.bisect_left(positions, end)],
-        )
+        first = start + shifts[bisect.bisect_left(positions, start)]
+        last = end + shifts[bisect.bisect_left(positions, end)]
+        before_address = _BEFORE_ENCODED_ADDRESS.match(text, first, last)
+        yield before_address.end() if before_address else first, last
 
 
 def decode_at_sign(address: str) -> str:
