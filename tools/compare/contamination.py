@@ -38,7 +38,7 @@ Judge = Callable[[Sequence[str]], list[bool]]
 NUM_REAL_DOCUMENTS = 20_000
 PAGE_CHARACTERS = 1_500
 MAX_PLANTED_ITEMS = 500
-LIMITS = {
+LIMITS: dict[str, dict[str, Any]] = {
     "question of 15 words, alone": {"at_least": 97},
     "question of 6 words, with its answer": {"at_least": 97},
     "25 words, with a word inserted per ten": {"at_least": 90},

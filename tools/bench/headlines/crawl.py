@@ -47,7 +47,7 @@ class Crawls:
 
     def run_own(self, recipe: str, size: float) -> tuple[Usage, int]:
         """Return the usage of one of our recipes, and its number of tokens."""
-        figures = run_recipe(self._out, ROOT, recipe, self._files[size], self._tokenizer)
+        figures = run_recipe(self._out, recipe, self._files[size], self._tokenizer)
         return Usage(figures["cpu_seconds"], figures["peak_rss_bytes"] / 1e6, ""), int(figures["tokens"])
 
     def run_peer(self, size: float) -> tuple[Usage, int]:

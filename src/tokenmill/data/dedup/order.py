@@ -149,7 +149,7 @@ def list_keys(documents: Sequence[Document]) -> Rows:
     """Return the ``key`` of all documents, without building those that are kept as columns."""
     if type(documents) is DocumentColumns:
         if isinstance(rows := documents.positions, range):
-            positions = np.arange(rows.start, rows.stop, rows.step, np.uint64)
+            positions = np.arange(rows.start, rows.stop, rows.step, dtype=np.uint64)
         else:
             positions = np.fromiter(rows, np.uint64, len(rows))
         assert (positions < first_key(1)).all()
