@@ -12,7 +12,8 @@ def test_fetch_resumes_after_an_outage_and_its_copy_gives_the_same_outputs_as_th
     web, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("tokenmill.cli.fetch._SHARD_BYTES", 10_000)
-    archives, folder = dump(web.root), tmp_path / "copy"
+    # Documents record the folder's name as their source, so it is that of the dump.
+    archives, folder = dump(web.root), tmp_path / "CC-MAIN-2024-10"
     web.cut_bytes = 20_000
     web.fault = lambda path, first: Reply(503, {"Retry-After": 400}) if "001" in path and first else None
     assert invoke("fetch", SOURCE, folder, "--executor", "local").exit_code == 1

@@ -104,6 +104,8 @@ def test_setting_every_key_to_the_value_shown_by_fields_changes_no_config(name: 
     before = recipes.load_recipe(name, need_inputs=False)
     keys = {key: one for key, one in keys_of(name, "jobs").items() if ".config." in key}
     values = {key: one["value"] or one["default"] for key, one in keys.items() if not one["part_of"]}
+    # Its value depends on --earlier, so loading sets it, as its description says.
+    values = {key: value for key, value in values.items() if not key.endswith(".exact_words")}
     after = recipes.load_recipe(name, [f"{key}={value}" for key, value in values.items()], need_inputs=False)
     assert len(values) > 40
     for old, new in zip(before.jobs, after.jobs, strict=True):

@@ -138,8 +138,17 @@ def test_copied_recipe_has_the_same_jobs_and_identities_as_the_original(
         for job in loaded.jobs
     ]
     nodes = lay_out(replace(loaded, jobs=tuple(written)), "/run")
+    # Nor has it the helpers that loading adds before a deduplication's filter and a decontamination.
+    helpers = {f"{key}_{kind}" for key in jobs for kind in ("ngrams", "matches", "counts")} - jobs
+
+    def written_parents(key: str) -> list[str]:
+        parents = nodes[key].parents
+        return [each for name in parents for each in (written_parents(name) if name in helpers else [name])]
+
     assert [(job["name"], job["entry"], tuple(job["after"])) for job in about["jobs"]] == [
-        (key, node.job.entry, node.parents) for key, node in nodes.items()
+        (key, node.job.entry, tuple(dict.fromkeys(written_parents(key))))
+        for key, node in nodes.items()
+        if key not in helpers
     ]
 
 

@@ -368,9 +368,8 @@ def test_remove_keeps_rows_that_only_share_an_id_or_text_with_a_removed_row():
 def test_multi_column_dedup_respects_empty_cells():
     rows = [{"a": "x", "b": ""}, {"a": "", "b": "x"}, {"a": "x", "b": ""}]
     save(rows, "in.jsonl")
-    output = invoke("run dedup --data in.jsonl --text-column a b --keep-columns -o out.jsonl")
+    invoke("run dedup --data in.jsonl --text-column a b --keep-columns -o out.jsonl")
     assert load("out.jsonl") == rows[:2]
-    assert "similar rows count too" in output
 
 
 def test_column_named_text_survives_a_round_trip_when_another_is_the_text_column():

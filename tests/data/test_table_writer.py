@@ -320,7 +320,7 @@ def test_publish_refuses_to_drop_class_names_unless_another_version_began_it(is_
     assert "label would lose its class names" in output
     assert "hexadecimal" not in output
     if not is_same_version:
-        monkeypatch.setattr("tokenmill.data.publishing.jobs.__version__", "99")
+        monkeypatch.setattr("tokenmill.data.publishing.jobs.may_alter_columns", lambda _: True)
     invoke("resume runs/publish --keep-columns" if is_same_version else "resume runs/publish")
     assert ("ClassLabel" in str(pq.read_table("set/data").schema.metadata)) == is_same_version
 

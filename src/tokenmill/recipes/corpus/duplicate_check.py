@@ -161,10 +161,9 @@ def _add_check(draft: RecipeDraft, jobs: _MinHashJobs) -> RecipeDraft:
     indexing_jobs = [name for name, job in all_jobs.items() if job.get("entry") == earlier.INDEX]
     for name, option in [(jobs.filtering, "clusters"), *((name, "leaving") for name in indexing_jobs)]:
         if _find_parent(draft, name, option) == jobs.clustering:
-            key = _read_section(draft, name, "config").get(option, option)
-            draft = _with_options(
-                draft.rewired(name, {key: f"{prefix}_matches.matches"}), name, {"is_checked": True}
-            )
+            written = _read_section(draft, name, "config")
+            draft = draft.rewired(name, {written.get(option, option): f"{prefix}_matches.matches"})
+            draft = draft.with_job(name, {**draft.jobs[name], "config": {**written, "is_checked": True}})
     return draft
 
 
