@@ -20,6 +20,8 @@ class Config:
     """Shards that must have begun before any continues."""
     fault: str = ""
     """Of shard 0: dies_once, dies, grows, waits or hangs_at_exit; of all shards: all_die."""
+    run_dir: str = ""
+    """If given, a shard's second attempt waits until this run has recorded the loss of the first."""
 
 
 class LateNotice:
@@ -44,6 +46,9 @@ def run(config: Config, task) -> None:
     fault = config.fault if task.shard.index == 0 else ""
     if config.fault == "all_die" or fault == "dies" or (fault == "dies_once" and is_first):
         os.kill(os.getpid(), signal.SIGKILL)
+    if config.run_dir and not is_first:
+        records = "jobs/*/attempts/*.json"
+        wait_for(lambda: any('"lost"' in path.read_text() for path in Path(config.run_dir).glob(records)))
     if fault == "grows":
         ballast = b"x" * 200_000_000
         wait_for(lambda: not ballast)

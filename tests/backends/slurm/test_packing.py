@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 from entries import lab_site
 from limit_checks import check_limits
-from pool_jobs import wait_for
 from typer.testing import CliRunner
 
 from tokenmill.api.placement import PlacementOptions, save_placement
@@ -219,14 +218,14 @@ def test_packed_workers_finish_on_real_slurm_in_one_launch_after_one_is_killed(
     real_slurm, tmp_path, max_jobs
 ):
     (tmp_path / "marks").mkdir()
-    recipe = make_recipe(4, {"marks": str(tmp_path / "marks"), "together": 4, "fault": "dies_once"})
+    # Another worker could finish the shard, and so the run, before the pool has recorded the death.
+    config = {"together": 4, "fault": "dies_once", "run_dir": str(tmp_path / "run")}
+    recipe = make_recipe(4, {"marks": str(tmp_path / "marks"), **config})
     site = replace(lab_site(), packing="always", cores_per_node=2, max_jobs=max_jobs)
     run_recipe(recipe, str(tmp_path / "run"), SlurmExecutor(site))
     folder = lay_out(recipe, str(tmp_path / "run"))["work"].folder
     assert len(launches_of(folder)) == 1
     assert len({record["scheduler_id"] for record in folder.attempts()}) == (1 if max_jobs else 2)
-    # Another worker may finish the shard, and so the run, before the pool has recorded the death.
-    wait_for(lambda: all(record["outcome"] != "running" for record in folder.attempts()))
     assert [record["class"] for record in folder.attempts() if record["outcome"] == "lost"] == ["killed"]
 
 
