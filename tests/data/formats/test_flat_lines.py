@@ -85,7 +85,7 @@ def test_long_lines_are_joined_and_passed_on_before_the_error_of_a_damaged_file(
             yield LineBatch([number * 200_000], pack_line([b"a" * 200_000]))
         raise FormatError("the file is damaged", where="a file")
 
-    batches = jsonl._join_small_batches(read_damaged())
+    batches = jsonl._join_small_batches(read_damaged(), max_lines=1024)
     assert [len(next(batches).lines), len(next(batches).lines)] == [14, 1]
     with pytest.raises(FormatError):
         next(batches)
