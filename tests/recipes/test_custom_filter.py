@@ -140,7 +140,7 @@ def test_python_functions_run_in_other_processes_as_keyword_as_block_and_by_thei
 def test_run_with_earlier_must_repeat_or_decline_the_filter():
     tokenmill.run("dedup", "first", data="rows.jsonl", filter=FILTER, quiet=True, executor="local")
     Path("new.jsonl").write_text('{"text": "A new advert."}')
-    with pytest.raises(ConfigError, match=r"does not repeat[^$]*my_rules\.judge"):
+    with pytest.raises(ConfigError, match=r"does not repeat[^$]*--filter \S*my_rules\.py:judge"):
         tokenmill.plan("dedup", "second", data="new.jsonl", earlier="first", quiet=True)
     without = {"jobs.custom_filter.config.blocks": []}
     tokenmill.plan("dedup", "second", without, data="new.jsonl", earlier="first", quiet=True)
