@@ -43,7 +43,8 @@ def test_every_evaluation_entry_is_used_by_the_recipe_that_the_docs_name_for_it(
         )
     )
     assert "runner.run_merge" in entries
-    assert documented.keys() == entries - {"stored_answers.run"}  # only the section benchmarks adds its job
+    # Only the section benchmarks adds the jobs of these entries.
+    assert documented.keys() == entries - {"stored_answers.run", "clean.items.run", "clean.scores.run"}
     for entry, recipe in documented.items():
         jobs = load_yaml(str(ROOT / f"configs/recipes/{recipe}.yaml")).mapping["jobs"]
         assert f"tokenmill.evaluation.{entry}" in {job["entry"] for job in jobs.values()}

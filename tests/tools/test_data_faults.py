@@ -27,11 +27,11 @@ def test_data_fault_list_covers_every_job_and_block(program: ModuleType, tmp_pat
     (tmp_path / "pages.warc.gz").write_bytes(b"x" * 400)
     program.recipe_of(tmp_path / "pages.warc.gz", tmp_path / "recipe.yaml")
     jobs = yaml.safe_load((tmp_path / "recipe.yaml").read_text())["jobs"]
-    assert set(jobs) == set(program.JOBS)
+    assert {*jobs, "dedup_ngrams", "dedup_matches"} == set(program.JOBS)  # loading adds the check
     found = program.faults(True)
     assert len(set(map(str, found))) == len(found)
     for kind in ("kill", "kill_all", "full", "disk"):
-        assert {one.job for one in found if one.fault == kind} == set(jobs)
+        assert {one.job for one in found if one.fault == kind} == set(program.JOBS)
     blocks = {one.name for one in found if one.point == "block"}
     assert {
         block["kind"] for job in jobs.values() for block in job.get("config", {}).get("blocks", ())

@@ -1,6 +1,7 @@
 """Tests of Common Crawl dumps, paths files and file subsets as inputs."""
 
 import gzip
+import shutil
 
 import fsspec
 import pytest
@@ -21,7 +22,7 @@ def names(text):
 
 @pytest.mark.not_quick
 def test_common_crawl_dump_read_by_name_gives_the_same_output_as_from_disk(web, tmp_path):
-    folder = dump(web.root)
+    folder = shutil.copytree(dump(web.root), tmp_path / DUMP)  # documents record this name as their source
     web.refused_share = 0.5
     for name, source in (("disk", folder), ("name", f"commoncrawl://{DUMP}")):
         result = read(source, tmp_path / name)
