@@ -6,6 +6,7 @@ every config is built here, so that a typo in the last job stops the run before 
 
 import dataclasses
 import importlib.util
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -20,6 +21,7 @@ from tokenmill.recipes.corpus.released_texts import KEPT_INPUT
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.recipes.given_inputs.hints import describe_inputs
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.kinds import RESIZABLE_ROLES
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, check_port, declare_kind, ports_of
 from tokenmill.run_folder.jobs.sizes import leave_open
 from tokenmill.run_folder.jobs.workload import workload_of
@@ -182,11 +184,32 @@ def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
     groups = getattr(getattr(built, "parallel", None), "node_groups", ())
     if groups and job.layout == "gang" and "node_groups" not in written_keys:
         job = replace(job, resources=replace(job.resources, node_groups=groups))
+    if job.resources.max_nodes:
+        job = _with_node_range(job, built, is_multiple_written="task_multiple" in written_keys)
     # A script that cannot resume would start from scratch after its own error, and overwrite its checkpoint.
     expects_restarts = job.config.get("on_restart") or job.resources.hang_seconds
     if job.kind.role == "script" and not expects_restarts and "max_attempts" not in written_keys:
         job = replace(job, resources=replace(job.resources, max_attempts=1))
     return _CheckedJob(job=job, config=built, ports=ports, place=place)
+
+
+def _with_node_range(job: Job, config: Any, *, is_multiple_written: bool) -> Job:
+    """Limit a job's range of nodes to the numbers of ranks that its parallel layout can use.
+
+    Raises:
+        ConfigError: the job's result would depend on the number of its ranks.
+    """
+    if job.kind.role not in RESIZABLE_ROLES:
+        raise ConfigError(
+            "only pretraining and SFT can run on a range of nodes",
+            where=f"jobs.{job.name}.resources.max_nodes",
+            fix=f"--set jobs.{job.name}.resources.max_nodes=0",
+        )
+    options = getattr(config, job.kind.config_at, None) if job.kind.config_at else config
+    multiple = getattr(getattr(options, "parallel", None), "rank_multiple", 1)
+    if is_multiple_written:
+        multiple = math.lcm(multiple, job.resources.task_multiple)
+    return replace(job, resources=replace(job.resources, task_multiple=multiple))
 
 
 def _record_written_defaults(built: Any, written: Mapping[str, Any], job: Job) -> Any:

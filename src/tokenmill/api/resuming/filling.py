@@ -111,6 +111,8 @@ def keep_finished_sizes(recipe: Recipe, run_url: str) -> list[Override]:
         if name in continuable and has_manifest(current.url):
             recorded = current.job.resources
             size = {"tasks": recorded.tasks, "tasks_per_node": recorded.tasks_per_node}
+            if recorded.max_nodes or node.job.resources.max_nodes:
+                size["max_nodes"] = recorded.max_nodes
             overrides.append(Override.from_value(f"jobs.{name}.resources+", size))
             print_note(f"job {name} is complete, and keeps its {counted(recorded.tasks or 1, 'rank')}")
     return overrides

@@ -173,6 +173,7 @@ def _gang_resources(job: Job, check: JobCheckConfig, limits: Resources) -> Resou
         tasks=max(resources.tasks, 1),
         segments=1,
         spare_nodes=0,
+        max_nodes=0,
         time_seconds=limits.time_seconds,
         hang_seconds=limits.hang_seconds,
         max_attempts=limits.max_attempts,

@@ -32,6 +32,7 @@ _REQUESTS = (
     "segments",
     "tasks_per_node",
     "spare_nodes",
+    "max_nodes",
     "section",
     "signal",
 )

@@ -56,15 +56,15 @@ def stop_check(stop_requested: Callable[[], bool]) -> Callable[[], None]:
 
 def check_size(task: Task) -> None:
     """Raise ``WorldError`` at once if the world size differs from the number of ranks requested."""
-    wanted = max(1, task.job.resources.tasks)
-    if task.world_size == wanted:
+    wanted = task.job.resources.rank_counts
+    if task.world_size in wanted:
         return
     is_alone = task.world_size == 1
     raise WorldError(
         "every process started as rank 0 of 1" if is_alone else "the gang of ranks has the wrong size",
         where=f"job {task.job.name}, rank {task.rank}",
         names_rank=True,
-        expected=f"{wanted} ranks",
+        expected=f"{' or '.join(map(str, wanted))} ranks",
         got="rank 0 of 1" if is_alone else f"{task.world_size} ranks",
         fix="start one worker per rank with a single srun, as the script in submissions/ does; "
         "srun_args of the site must not change the number of tasks",

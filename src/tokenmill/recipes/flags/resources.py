@@ -19,6 +19,7 @@ from tokenmill.recipes.flags.allocation import FILL_FLAG, choose_filling_flags
 from tokenmill.recipes.flags.outline import RecipeOutline, read_mapping
 from tokenmill.recipes.flags.standard import find_standard_name
 from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.run_folder.jobs.kinds import RESIZABLE_ROLES
 from tokenmill.run_folder.jobs.notice import parse_notice
 
 _GPU_COUNTS = ("gpus", "gpus-per-node", "gpus-per-task")
@@ -41,6 +42,8 @@ class NodeFacts:
     gpus_per_node: int = 0
     allocation: Sequence[AllocatedNode] = ()
     """The nodes that ``--fill-allocation`` is to fill."""
+    node_range: tuple[int, int] | None = None
+    """The ends of the range of nodes that SLURM was asked for, if that allocation has one."""
 
 
 def translate_resources(
@@ -79,6 +82,7 @@ def translate_resources(
     # which are small and have their size in their identity.
     resizable_jobs = named or model_jobs or [job for job in jobs if _is_sharded(outline.jobs[job])] or jobs
     has_budget = "budget" in outline.values.mapping and not named
+    ranged_jobs = _select_ranged_jobs(outline, request, [] if has_budget else jobs, note)
     if has_budget and request.counts:
         overrides += request.translate_for_budget()
     for name in jobs:
@@ -86,6 +90,9 @@ def translate_resources(
         if isinstance(job.get("resources"), str) and not named:
             continue  # a ${jobs.…} reference, which will copy the other job's changed resources
         counts = request.translate_counts(job) if name in resizable_jobs else {}
+        # A fixed count replaces a range that the job has.
+        if name in ranged_jobs or ("tasks" in counts and _read_numbers(job).get("max_nodes")):
+            counts["max_nodes"] = request.max_nodes if name in ranged_jobs else 0
         if tasks := request.count_tasks_on_one_node(job, counts):
             counts["tasks_per_node"] = tasks
             note(f"job {name}: its {tasks} tasks share the memory of --mem, as with --nodes 1")
@@ -101,6 +108,57 @@ def translate_resources(
         if changes:
             overrides.append(Override.from_value(f"jobs.{name}.resources+", changes))
     return overrides
+
+
+def _select_ranged_jobs(
+    outline: RecipeOutline, request: "_Request", jobs: Sequence[str], note: Callable[[str], object]
+) -> list[str]:
+    """Return the jobs that get the range of ``--nodes MIN-MAX``. The other jobs get its lower end.
+
+    Raises:
+        ConfigError: a range is given, but none of ``jobs`` can use it.
+    """
+    if not request.max_nodes:
+        return []
+    ranged_jobs = _list_resizable_trainings(outline, jobs)
+    min_nodes = request.counts["nodes"]
+    if not ranged_jobs:
+        what = "a range of nodes needs a pretraining or SFT job, in a recipe without a budget"
+        raise request.refuse(what, f"pass one number, such as --nodes {min_nodes}")
+    if other_jobs := [name for name in jobs if name not in ranged_jobs]:
+        note(
+            f"only pretraining and SFT can use a range, so --nodes is {min_nodes} for {', '.join(other_jobs)}"
+        )
+    return ranged_jobs
+
+
+def _list_resizable_trainings(outline: RecipeOutline, jobs: Sequence[str]) -> list[str]:
+    """Return those of ``jobs`` that can change their number of ranks between attempts."""
+    return [
+        name
+        for role in RESIZABLE_ROLES
+        for name in outline.select_jobs(role)
+        if name in jobs and outline.jobs[name].get("layout") == "gang"
+    ]
+
+
+def _find_range_to_fill(outline: RecipeOutline, jobs: Sequence[str], nodes: NodeFacts) -> str:
+    """Return the range of nodes that contains the allocation, such as ``4-8``, or "" if there is none.
+
+    It is the range that SLURM was asked for, or else the one that a training job already has.
+    """
+    trainings = _list_resizable_trainings(outline, jobs)
+    if not trainings or "budget" in outline.values.mapping:
+        return ""
+    candidates = [nodes.node_range] if nodes.node_range else []
+    for name in trainings:
+        written = _read_numbers(outline.jobs[name])
+        if written.get("max_nodes") and written.get("tasks_per_node"):
+            candidates.append((written.get("tasks", 1) // written["tasks_per_node"], written["max_nodes"]))
+    for min_nodes, max_nodes in candidates:
+        if min_nodes <= len(nodes.allocation) <= max_nodes:
+            return f"{min_nodes}-{max_nodes}"
+    return ""
 
 
 def _fill_allocation(
@@ -120,6 +178,9 @@ def _fill_allocation(
         note(f"--{FILL_FLAG} changes no job: it resizes only jobs that train or run a model, but not scripts")
         return typed_flags
     jobs = [outline.jobs.get(name, {}) for name in names]
+    node_range = _find_range_to_fill(outline, names, nodes)
+    if node_range and not _Request(typed_flags, nodes).has_total:
+        typed_flags.setdefault("nodes", TypedFlag("nodes", (node_range,)))
     implied_flags = choose_filling_flags(nodes.allocation, jobs, _Request(typed_flags, nodes).counts, note)
     if typed_flags.keys() & _MEMORY_FLAGS:
         implied_flags = {name: flag for name, flag in implied_flags.items() if name not in _MEMORY_FLAGS}
@@ -215,12 +276,35 @@ def _read_count(flag: TypedFlag, *, at_least: int) -> int:
     return flag.read_count(at_least=at_least)
 
 
+def _split_node_range(flag: TypedFlag) -> tuple[TypedFlag, int]:
+    """Split ``--nodes 4-8`` into a flag with the lower end, and the upper end, which is 0 if absent."""
+    text = flag.read_word()
+    if text.isdecimal():
+        return flag, 0
+    ends = re.fullmatch(r"(\d+)-(\d+)", text)
+    if not ends or not 1 <= int(ends[1]) <= int(ends[2]):
+        raise ConfigError(
+            "not a valid count of nodes",
+            where=str(flag),
+            expected="a whole number of at least 1, or a range MIN-MAX",
+            got=text,
+            fix='nodes=2, or nodes="2-4"' if flag.python_value else f"{flag.option} 2, or {flag.option} 2-4",
+        )
+    max_nodes = int(ends[2]) if int(ends[2]) > int(ends[1]) else 0
+    return replace(flag, words=(ends[1],)), max_nodes
+
+
 class _Request:
     """The resource flags of one command, with their parsed counts of GPUs, tasks and nodes."""
 
     def __init__(self, flags: Mapping[str, TypedFlag], nodes: NodeFacts) -> None:
         self.flags = flags
         self.nodes = nodes
+        self.max_nodes = 0
+        """The upper end of ``--nodes MIN-MAX``, whose lower end is in ``counts``. 0 without a range."""
+        if "nodes" in flags:
+            lower_end, self.max_nodes = _split_node_range(flags["nodes"])
+            flags = {**flags, "nodes": lower_end}
         self.counts = {
             name: _read_count(flag, at_least=0 if name in _GPU_COUNTS else 1)
             for name, flag in flags.items()
@@ -232,8 +316,12 @@ class _Request:
         self.wants_gpus = any(gpus)
         if self.wants_gpus and not all(gpus):
             raise self.refuse("the numbers of GPUs contradict each other", "pass only one of these flags")
-        if nodes.is_one_machine and self.counts.get("nodes", 1) > 1:
+        if nodes.is_one_machine and (self.max_nodes or self.counts.get("nodes", 1) > 1):
             raise self.refuse("several nodes need SLURM", "add --partition NAME or --site NAME")
+        self.has_total = bool(self.counts.get("gpus") or self.counts.get("ntasks"))
+        if self.max_nodes and self.has_total:
+            fix = "pass a count per node instead, with --gpus-per-node or --ntasks-per-node"
+            raise self.refuse("a total number of GPUs or tasks contradicts a range of nodes", fix)
 
     def refuse(self, what: str, fix: str) -> ConfigError:
         """Return a ConfigError that quotes all the resource flags as its location."""

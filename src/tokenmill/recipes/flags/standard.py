@@ -430,7 +430,11 @@ INPUT_OPTIONS: Mapping[str, StandardOption] = {
 
 RESOURCE_OPTIONS: Mapping[str, StandardOption] = {
     "gpus": StandardOption("N", "Total GPUs; training runs one process per GPU.", aliases="G num-gpus"),
-    "nodes": StandardOption("N", "Number of nodes.", aliases="N num-nodes nnodes"),
+    "nodes": StandardOption(
+        "N",
+        "Number of nodes; for pretraining and SFT also a range, such as 4-8.",
+        aliases="N num-nodes nnodes",
+    ),
     "gpus-per-node": StandardOption("N", "GPUs on each node.", aliases="gres"),
     "ntasks": StandardOption(
         "N", "Workers of a data job, or ranks of a training job.", aliases="n num-tasks"

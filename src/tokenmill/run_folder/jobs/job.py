@@ -18,6 +18,7 @@ import difflib
 import hashlib
 import io
 import logging
+import math
 import re
 import resource
 import socket
@@ -179,6 +180,13 @@ class Resources:
     The signal goes to a mapped function, a command or a script. Other jobs save their progress by themselves,
     and use only the seconds, in place of the site's ``signal_seconds``.
     """
+    max_nodes: int = added(0)
+    """Upper end of a range of nodes for pretraining or SFT on SLURM. 0 means a fixed number of nodes.
+
+    ``tasks`` and ``tasks_per_node`` give the lower end. Each attempt uses as many nodes as it can get.
+    """
+    task_multiple: int = added(1)
+    """With ``max_nodes``, the ranks are always a multiple of this. Default: what the parallelism needs."""
 
     def __post_init__(self) -> None:
         parse_notice(self.signal, "resources.signal")
@@ -199,9 +207,12 @@ class Resources:
         check_range(self, "segments", at_least=1)
         check_range(self, "tasks_per_node", "spare_nodes", "threads", "scratch_bytes", at_least=0)
         check_range(self, "gpu_check_seconds", at_least=0, at_most=3600)
-        check_range(self, "node_groups", at_least=1)
+        check_range(self, "max_nodes", at_least=0)
+        check_range(self, "node_groups", "task_multiple", at_least=1)
         object.__setattr__(self, "node_groups", tuple(self.node_groups))
         self._check_nodes()
+        if self.max_nodes:
+            self._check_node_range()
 
     def _check_nodes(self) -> None:
         """Raise ``ConfigError`` if ``tasks_per_node`` or ``spare_nodes`` does not fit the other resources."""
@@ -220,6 +231,38 @@ class Resources:
                 got=str(self.tasks_per_node),
                 fix="--set jobs.JOB.resources.tasks_per_node=0 lets tokenmill choose",
             )
+
+    def _check_node_range(self) -> None:
+        """Raise ``ConfigError`` unless the other resources give ``max_nodes`` a lower end."""
+        where = "resources.max_nodes"
+        fix = f"pass the range as --nodes MIN-MAX, or remove it with --set jobs.JOB.{where}=0"
+        if not self.tasks_per_node:
+            raise ConfigError("a range of nodes needs resources.tasks_per_node", where=where, fix=fix)
+        if not self.node_counts:
+            raise ConfigError(
+                "the range of nodes ends below its beginning",
+                where=where,
+                expected=f"at least tasks / tasks_per_node = {self.node_counts.start}",
+                got=str(self.max_nodes),
+                fix=fix,
+            )
+
+    @property
+    def node_counts(self) -> range:
+        """The numbers of nodes that a gang with ``max_nodes`` can run on. Empty for every other job.
+
+        >>> list(Resources(tasks=32, tasks_per_node=8, max_nodes=9, task_multiple=16).node_counts)
+        [4, 6, 8]
+        """
+        if not self.max_nodes:
+            return range(0)
+        step = math.lcm(self.task_multiple, self.tasks_per_node) // self.tasks_per_node
+        return range(max(1, self.tasks) // self.tasks_per_node, self.max_nodes + 1, step)
+
+    @property
+    def rank_counts(self) -> Sequence[int]:
+        """The numbers of ranks that a gang can run with, in rising order. Most gangs have just one."""
+        return [num_nodes * self.tasks_per_node for num_nodes in self.node_counts] or [max(1, self.tasks)]
 
     @property
     def notice(self) -> EarlySignal:
@@ -364,7 +407,8 @@ class Job:
         rare_keys = ("allow_modules", "stop_at_step", "branched_from")
         values = {key: value for key, value in asdict(self).items() if value or key not in rare_keys}
         del values["declared_kind"]  # stored under a separate key
-        for key in ("section", "gpu_check_seconds", "threads", "scratch_bytes", "signal"):
+        rare_resources = ("section", "gpu_check_seconds", "threads", "scratch_bytes", "signal")
+        for key in (*rare_resources, "max_nodes", "task_multiple"):
             if getattr(self.resources, key) == getattr(Resources, key):
                 del values["resources"][key]
         for key in ("scratch_per_byte", "other_inputs"):

@@ -105,6 +105,8 @@ ROLE_FACTS: Mapping[str, RoleFacts] = {
     "check": RoleFacts("check", "numbers"),
 }
 """The facts of all roles. Custom entries may use only the roles in ``ports.ROLES``."""
+RESIZABLE_ROLES = ("pretraining", "sft")
+"""The roles of the gangs that can have a different number of ranks in each attempt."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -165,7 +165,7 @@ def _capacity(node: Fields, resources: Resources, site: Site) -> int:
 
 def _check_site_shape(resources: Resources, job: str, site: Site) -> None:
     """Check a job's shape options against a site whose flags fix the shape."""
-    for key in ("spare_nodes", "tasks_per_node"):
+    for key in ("max_nodes", "spare_nodes", "tasks_per_node"):
         if getattr(resources, key):
             raise ConfigError(
                 f"{key} cannot apply, since the site's flags fix the nodes of all jobs",

@@ -47,6 +47,8 @@ class Need:
     tasks_per_node: int = 0
     """Number of tasks on each node. With 0, SLURM spreads the tasks."""
     spare_nodes: int = 0
+    max_nodes: int = 0
+    """Upper end of a range of nodes, without the spare nodes. The part's ranks fill the lower end."""
     offer: NodeOffer | None = None
     """The nodes as SLURM reports them. With None, the sizes in the site's settings are used."""
 
@@ -65,6 +67,9 @@ def request_flags(need: Need, site: Site, common: Mapping[str, str | bool]) -> F
     flags = part_flags({**common, "time": str(minutes)}, part, site)
     flags |= _shape_flags(need, offer.size, site, flags)
 
+    if need.max_nodes:
+        flags = _with_node_range(need, flags)
+
     if need.kind == "pools":
         # The site's flags give the cores and memory of one worker. The pool's size already includes them, so
         # it replaces them.
@@ -77,6 +82,17 @@ def request_flags(need: Need, site: Site, common: Mapping[str, str | bool]) -> F
         flags.pop("mem-per-cpu", None)
         flags["mem"] = _memory_per_node(part, offer, flags)
     return flags
+
+
+def _with_node_range(need: Need, flags: Flags) -> Flags:
+    """Return the flags with a range of nodes, and without those that need a fixed number of tasks."""
+    ranged = {name: value for name, value in flags.items() if name not in ("ntasks", "gpus-per-task", "gpus")}
+    ranged["nodes"] = f"{flags['nodes']}-{need.max_nodes + need.spare_nodes}"
+    if flags.keys() & {"gpus-per-task", "gpus"}:  # sbatch(1): --gpus-per-task needs an explicit task count
+        gpu_type = str(flags.get("gpus-per-task") or flags.get("gpus")).rpartition(":")[0]
+        num_gpus = need.tasks_per_node * need.part.gpus
+        ranged["gpus-per-node"] = f"{gpu_type}:{num_gpus}".lstrip(":")
+    return ranged
 
 
 def _requests_memory_per_node(need: Need, offer: NodeOffer, site: Site, flags: Flags) -> bool:

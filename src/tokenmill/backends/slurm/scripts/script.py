@@ -199,6 +199,7 @@ def list_needs(resources: Resources, offers: Sequence[NodeOffer], *, is_gang: bo
             seconds=resources.time_seconds,
             tasks_per_node=resources.tasks_per_node,
             spare_nodes=resources.spare_nodes,
+            max_nodes=max(resources.node_counts, default=0),
             offer=offer,
         )
         for part, offer in zip_longest(parts_of(resources), offers)
@@ -236,7 +237,7 @@ def job_flags(
         "output": f"{escaped(launch.url)}/chunk{chunk.number}.{job_id_pattern}.out",
         "signal": f"{notice}@{launch.asked.notice.seconds or site.signal_seconds}",
         requeue_flag: True,
-        "no-kill": launch.asked.spare_nodes > 0,  # the job outlives a failed node
+        "no-kill": bool(launch.asked.spare_nodes or launch.asked.max_nodes),  # the job outlives a failed node
         "exclude": ",".join(launch.exclude),
     }
     # A later segment also waits for the parents, because the previous segment may never have run.
@@ -411,6 +412,9 @@ def _supervisor_lines(srun: str, launch: Launch, chunk: LaunchChunk, site: Site)
         *("--notice", notice_signal(site.container), "--poll-seconds", f"{site.poll_seconds:g}"),
         *("--spare-nodes", str(launch.asked.spare_nodes)),
     ]
+    if counts := launch.asked.node_counts:
+        words += ["--node-counts", *map(str, (counts.start, counts[-1], counts.step))]
+        words += ["--tasks-per-node", str(launch.asked.tasks_per_node)]
     command = f"exec {shlex.join(words)} -- \\\n    {srun}"
     if site.container is None:
         return [command]

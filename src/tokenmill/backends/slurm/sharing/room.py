@@ -38,7 +38,7 @@ def place_tasks(
     """Place tasks in the room that the ``taken`` shares leave, and return one share per used node.
 
     For an array job, as many tasks as fit are placed. For a gang job, either all ranks are placed or the
-    result is empty.
+    result is empty. A gang with a range of nodes gets the most ranks that fit, whatever ``num_tasks`` is.
     """
     shares_by_node: dict[str, list[NodeShare]] = {}
     for share in taken:
@@ -46,6 +46,10 @@ def place_tasks(
     free_slots = {
         name: _count_room(size, shares_by_node.get(name, []), resources) for name, size in nodes.items()
     }
+    if resources.max_nodes:
+        num_free_nodes = sum(slots >= resources.tasks_per_node for slots in free_slots.values())
+        num_nodes = max((count for count in resources.node_counts if count <= num_free_nodes), default=0)
+        num_tasks = num_nodes * resources.tasks_per_node
     counts = _place_ranks(free_slots, resources, num_tasks) if is_gang else _fill(free_slots, num_tasks)
     shares = []
     for name, count in counts.items():

@@ -181,7 +181,8 @@ class SlurmGroups:
         is_gang = node.job.layout == "gang"
         if is_gang:
             site_fixes_shape = sets_shape(self._executor.site.for_job(asked), has_gpus=asked.gpus > 0)
-            if asked.parts or asked.spare_nodes or asked.segments > 1 or site_fixes_shape:
+            has_own_nodes = asked.parts or asked.spare_nodes or asked.max_nodes
+            if has_own_nodes or asked.segments > 1 or site_fixes_shape:
                 return runs_alone
             tasks_per_node = asked.tasks_per_node or choose_tasks_per_node(
                 launch.num_tasks, capacity, asked.node_groups

@@ -12,6 +12,9 @@ is submitted with ``--no-kill``, so SLURM only removes a failed node from it. If
 the supervisor runs, the allocation is still lost (see ``host_watch``). So while there is a spare node, the
 batch host is kept as the spare.
 
+A job with a range of nodes is submitted with ``--no-kill`` too. Each of its attempts runs on all good nodes
+that the parallel layout can use, so after a fault the job continues with fewer ranks.
+
 The supervisor gives up the allocation if too few good nodes are left, if the ranks need more memory, or if
 the job has no attempts left. The job's next queued segment or the run's driver then takes over.
 

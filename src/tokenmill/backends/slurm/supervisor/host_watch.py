@@ -1,4 +1,4 @@
-"""Requeue a gang job with spare nodes if its batch host, which runs the supervisor, fails.
+"""Requeue a job that can outlive its nodes if its batch host, which runs the supervisor, fails.
 
 Such a job is submitted with ``--no-kill``. SLURM 22.05 then merely removes a failed batch host from the job,
 which stays RUNNING without its script and would hold its other nodes idle until the time limit. So the

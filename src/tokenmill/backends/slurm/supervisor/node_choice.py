@@ -2,8 +2,8 @@
 
 Before each start of the ranks, the supervisor has ``NodeChooser`` check that every node can use the run
 folder. A node that fails repeatedly is excluded, and good nodes beyond the number needed stay idle as spares.
-If many nodes fail at once, the storage is the more likely cause, so the chooser waits instead of blaming
-them.
+A job with a range of nodes takes as many as it can use. If many nodes fail at once, the storage is the more
+likely cause, so the chooser waits instead of blaming them.
 """
 
 import logging
@@ -39,26 +39,39 @@ class NodeChooser:
         launch: token of the launch.
         num_spares: number of nodes in the allocation that the ranks do not need.
         pause: sleeps for some seconds, and raises if the job ends meanwhile.
+        node_counts: the numbers of nodes that the ranks can run on. Empty if the job has a fixed number.
 
     Attributes:
         spares: the good nodes that the last choice has left idle.
     """
 
     def __init__(
-        self, folder: JobFolder, launch: str, num_spares: int, pause: Callable[[float], None]
+        self,
+        folder: JobFolder,
+        launch: str,
+        num_spares: int,
+        pause: Callable[[float], None],
+        node_counts: Sequence[int] = (),
     ) -> None:
         self._folder = folder
         self._path = str(storage.local_path(folder.at("submissions", launch)))
         self._num_spares = num_spares
         self._pause = pause
         self._batch_host = variable("SLURMD_NODENAME")
-        self._num_needed = 0
+        self._possible_counts = node_counts
+        self._node_counts: Sequence[int] = ()
+        """The numbers of nodes that the ranks can run on in this allocation, in rising order."""
         self._initial_exclusions: list[Exclusion] | None = None
         """The exclusions that were in force when SLURM granted the allocation."""
         self._last_nodes: list[str] = []
         # The time since which the batch host has lacked the run folder while the other nodes have it.
         self._alone_since: float | None = None
         self.spares: list[str] = []
+
+    @property
+    def num_needed(self) -> int:
+        """The fewest nodes that the ranks can run on. It is known after the first call of ``choose``."""
+        return self._node_counts[0]
 
     def choose(
         self, list_nodes: Callable[[], list[str]], attempt: str, saw_outage: Callable[[], bool]
@@ -68,9 +81,7 @@ class NodeChooser:
         No node is blamed while ``saw_outage`` returns True, since nodes regain a file system one by one.
         """
         self._alone_since = None
-        # The number of needed nodes is fixed at the first call, before the job loses any further nodes.
-        num_granted = int(variable("SLURM_JOB_NUM_NODES") or 0) if self._num_spares else 0
-        self._num_needed = self._num_needed or max(num_granted, len(list_nodes())) - self._num_spares
+        self._node_counts = self._node_counts or self._list_node_counts(len(list_nodes()))
 
         # Check the usable nodes again and again, until all of them pass.
         excluded: set[str] = set()
@@ -78,7 +89,7 @@ class NodeChooser:
         deadline = time.monotonic() + MAX_COMMON_FAULT_SECONDS
         while True:
             usable = self._usable([node for node in list_nodes() if node not in excluded])
-            if len(usable) < max(1, self._num_needed):
+            if len(usable) < max(1, self.num_needed):
                 return None
             failures = self._check(usable)
             if not failures:
@@ -95,9 +106,19 @@ class NodeChooser:
                 excluded |= faulty.keys()
             else:
                 self._pause(_RECHECK_SECONDS)
-        self._last_nodes = sorted(usable[: self._num_needed])
-        self.spares = usable[self._num_needed :]
+        num_used = max(count for count in self._node_counts if count <= len(usable))
+        self._last_nodes = sorted(usable[:num_used])
+        self.spares = usable[num_used:]
         return self._last_nodes
+
+    def _list_node_counts(self, num_listed: int) -> list[int]:
+        """Return the numbers of nodes that the ranks may use. Call it before the job loses further nodes."""
+        num_granted = int(variable("SLURM_JOB_NUM_NODES") or 0) if self._num_spares else 0
+        max_count = max(num_granted, num_listed) - self._num_spares
+        if not self._possible_counts:
+            return [max_count]
+        lower_end, *larger_counts = self._possible_counts
+        return [lower_end, *(count for count in larger_counts if count <= max_count)]
 
     def find_dead(self, nodes: Sequence[str], attempt: str) -> list[str]:
         """Exclude and return the nodes of a running step that do not answer a check.
@@ -121,9 +142,9 @@ class NodeChooser:
         # Prefer the nodes of the last attempt, which have warm caches. The batch host is the last to get
         # ranks.
         usable.sort(key=lambda node: (node == self._batch_host, node not in self._last_nodes))
-        if len(usable) < self._num_needed:
+        if len(usable) < self.num_needed:
             partition = nodes_of_partitions(variable("SLURM_JOB_PARTITION"))
-            avoidable = partition.affordable(excluded, self._num_needed)
+            avoidable = partition.affordable(excluded, self.num_needed)
             # Reuse nodes that were already excluded when the job got them. No other nodes were left then, so
             # a new submission would get the same ones.
             excluded_at_start = {

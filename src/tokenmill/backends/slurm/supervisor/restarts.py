@@ -81,6 +81,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--notice", default="USR1", help="signal that makes the ranks save and stop")
     parser.add_argument("--poll-seconds", type=float, default=10.0)
     parser.add_argument("--spare-nodes", type=int, default=0)
+    parser.add_argument("--node-counts", type=int, nargs=3, metavar=("MIN", "MAX", "STEP"))
+    parser.add_argument("--tasks-per-node", type=int, default=0, help="with --node-counts")
     parser.add_argument("srun", nargs="+", help="the command that starts the ranks, after --")
     options = parser.parse_args(arguments)
     task_process.log_to_stdout()
@@ -115,7 +117,14 @@ class _Supervisor:
             storage.local_path(self._url), f"chunk{options.segment}.{self._allocation.job_id}.out"
         )
         self._watch = StepWatch(self._folder, options.launch, options.poll_seconds)
-        self._chooser = NodeChooser(self._folder, options.launch, options.spare_nodes, self._pause)
+        node_counts = range(0)
+        if options.node_counts:
+            min_nodes, max_nodes, step = options.node_counts
+            node_counts = range(min_nodes, max_nodes + 1, step)
+        self._chooser = NodeChooser(
+            self._folder, options.launch, options.spare_nodes, self._pause, node_counts
+        )
+        self._outlives_nodes = bool(options.spare_nodes or node_counts)  # the job has --no-kill
         self._host_watch = HostWatch(variable("SLURMD_NODENAME"), options.poll_seconds)
         self._segment_exclusions: set[str] = set()
         """Excluded nodes that the queued segments have been asked to avoid."""
@@ -128,7 +137,7 @@ class _Supervisor:
         for signal_number in (signal.SIGTERM, signal.SIGUSR1):
             signal.signal(signal_number, self._on_signal)
         try:
-            if self._options.spare_nodes:
+            if self._outlives_nodes:
                 self._host_watch.move_to(self._allocation.nodes())
             self._retry_during_outage(self._take_over)
             step = 0
@@ -231,10 +240,12 @@ class _Supervisor:
         # Run the ranks.
         self._attempt = attempt
         self._nodes = nodes
-        self._retry_during_outage(lambda: self._watch.begin(attempt, nodes, self._chooser.spares))
+        self._retry_during_outage(
+            lambda: self._watch.begin(attempt, nodes, self._chooser.spares, self._chooser.num_needed)
+        )
         _log.info("attempt %s starts on %s", attempt, ",".join(nodes))
         log_start = size_of_log(self._output)
-        if options.spare_nodes:
+        if self._outlives_nodes:
             # If all ranks run on the batch host, any other node can watch it, even an excluded one.
             is_alone = nodes == [variable("SLURMD_NODENAME")]
             self._host_watch.move_to(self._allocation.nodes() if is_alone else nodes)
@@ -264,7 +275,9 @@ class _Supervisor:
         Meanwhile, ask the ranks to stop if the job is cancelled, a node must be replaced or time is running
         out.
         """
-        command = _step_command(self._options.srun, step, self._nodes if self._options.spare_nodes else ())
+        command = _step_command(self._options.srun, step, self._nodes if self._outlives_nodes else ())
+        if self._options.tasks_per_node:
+            command = _with_num_tasks(command, len(self._nodes) * self._options.tasks_per_node)
         is_stop_requested = False
         self._next_check = float("inf")
         with subprocess.Popen(command) as self._process:
@@ -328,9 +341,9 @@ class _Supervisor:
         The ranks restart in this allocation only if they were stopped to replace a node.
         """
         if self._watch.replaced_nodes and not self._is_ending():
-            report_stop(
-                self._folder, self._attempt, f"to replace {self._watch.replaced_nodes} with a spare node"
-            )
+            names = self._watch.replaced_nodes
+            why = f"to replace {names} with a spare node" if self._chooser.spares else f"to give up {names}"
+            report_stop(self._folder, self._attempt, why)
             return None
         report_stop(self._folder, self._attempt)
         self._has_saved = True
@@ -369,6 +382,8 @@ class _Supervisor:
         excluded = excluded_nodes(self._folder.run_url)
         if excluded or self._segment_exclusions:
             num_nodes = int(variable("SLURM_JOB_NUM_NODES") or 1)
+            if self._options.node_counts:  # a later segment needs only the lower end of the range
+                num_nodes = self._chooser.num_needed + self._options.spare_nodes
             segments = dict.fromkeys(self._later_segments(), num_nodes)
             update_exclusions(segments, excluded, sorted(self._segment_exclusions - set(excluded)))
             self._segment_exclusions.update(excluded)
@@ -411,6 +426,12 @@ def _step_command(srun: Sequence[str], step: int, nodes: Sequence[str]) -> list[
     if nodes:
         command[1:1] = [f"--nodes={len(nodes)}", f"--nodelist={','.join(nodes)}"]
     return command
+
+
+def _with_num_tasks(srun: Sequence[str], num_tasks: int) -> list[str]:
+    """Return the srun command with another number of ranks."""
+    position = next(index for index, word in enumerate(srun) if word.startswith("--ntasks="))
+    return [*srun[:position], f"--ntasks={num_tasks}", *srun[position + 1 :]]
 
 
 def _backoff(streak: Sequence[Verdict], poll_seconds: float) -> float:

@@ -56,6 +56,7 @@ class StepWatch:
         self._state: dict[str, object] = {"state": "starting", "attempt": "", "nodes": [], "spares": []}
         self._nodes: Sequence[str] = ()
         self._spares: Sequence[str] = ()
+        self._num_needed = 0
         self._seen_events: set[str] = set()
         self._num_events_sent = 0
         self._num_polls = 0
@@ -81,8 +82,12 @@ class StepWatch:
         """Return the name of the launch's most recently started attempt, or "" if there is none."""
         return str(storage.read_json(self._url)["attempt"]) if storage.exists(self._url) else ""
 
-    def begin(self, attempt: str, nodes: Sequence[str], spares: Sequence[str]) -> None:
-        """Record that a step is starting. Raises if the run folder cannot be written."""
+    def begin(self, attempt: str, nodes: Sequence[str], spares: Sequence[str], num_needed: int = 0) -> None:
+        """Record that a step is starting. Raises if the run folder cannot be written.
+
+        ``num_needed`` is the fewest nodes that the job can continue on. By default, it needs all ``nodes``.
+        """
+        self._num_needed = num_needed or len(nodes)
         self._nodes = nodes
         self._spares = spares
         self.replaced_nodes = ""
@@ -173,8 +178,7 @@ class StepWatch:
     def _find_slow_node(self) -> None:
         """Exclude nodes that training has reported as persistently slow.
 
-        If there are enough spares for the step's excluded nodes, set ``replaced_nodes`` so that the step
-        restarts.
+        If enough nodes remain without the excluded ones, set ``replaced_nodes`` so that the step restarts.
         """
         run_url = self._folder.run_url
         attempt = self._state["attempt"]
@@ -186,5 +190,5 @@ class StepWatch:
             self._seen_events.add(name)
         excluded = set(excluded_nodes(run_url))  # an operator may have excluded one too
         excluded_in_use = [node for node in self._nodes if node in excluded]
-        if excluded_in_use and len(excluded_in_use) <= len(set(self._spares) - excluded):
+        if excluded_in_use and len({*self._nodes, *self._spares} - excluded) >= self._num_needed:
             self.replaced_nodes = ", ".join(excluded_in_use)
