@@ -80,7 +80,13 @@ from tokenmill.api.saved_command import (
 from tokenmill.api.tuning.converted import has_converted_chat_model
 from tokenmill.api.tuning.threads import choose_threads, count_free_cores, describe_excess_threads
 from tokenmill.api.used_weights import print_commits
-from tokenmill.backends.controllers import check_kind, hand_over, leave_gate, nodes_can_submit
+from tokenmill.backends.controllers import (
+    check_kind,
+    hand_over,
+    leave_gate,
+    nodes_can_submit,
+    offer_outcome_job,
+)
 from tokenmill.backends.stopping import interruptible
 from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.base import environment
@@ -350,7 +356,14 @@ def start_run(
     print_stops(loaded, run_dir)
     if detach:
         kept_jobs = run.scope.kept_jobs
-        leave_run(run_dir, manner.controller, executor, exceeds_limits=check.exceeds_limits, kept=kept_jobs)
+        leave_run(
+            run_dir,
+            manner.controller,
+            executor,
+            exceeds_limits=check.exceeds_limits,
+            kept=kept_jobs,
+            is_quiet=output.quiet,
+        )
     return None
 
 
@@ -521,10 +534,12 @@ def leave_run(
     *,
     exceeds_limits: bool = False,
     kept: Collection[str] = (),
+    is_quiet: bool = False,
 ) -> None:
     """Queue the SLURM job that continues a detached run, and print what will happen next.
 
     That job is a gate or a controller. ``kept`` names the jobs that the detached driver did not touch.
+    Unless ``is_quiet``, a further job is queued and named, for which the user's own jobs can wait.
     """
     sentence = ""
     if controller == "process":
@@ -541,6 +556,10 @@ def leave_run(
     is_redundant = kept and isinstance(sentence, Promise)
     if sentence and not is_redundant:
         print(sentence, file=sys.stderr)
+    if isinstance(sentence, Promise) and not (kept or is_quiet):
+        offer = offer_outcome_job(storage.absolute(run_dir), executor)
+        if offer:
+            print(offer, file=sys.stderr)
 
 
 def releasing(recipe: Recipe) -> Recipe:

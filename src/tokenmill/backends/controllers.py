@@ -19,6 +19,7 @@ capability ``RunsControllers``.
 import contextlib
 import shlex
 from collections.abc import Collection
+from typing import Protocol, runtime_checkable
 
 from tokenmill.backends.slurm.commands.unattended import report_obstacles
 from tokenmill.config.values import unknown
@@ -27,6 +28,14 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
 
 KINDS = ("process", "job", "gate")
+
+
+@runtime_checkable
+class ReportsOutcome(Protocol):
+    """An executor that can queue a job which stands for a whole run in the dependencies of other jobs."""
+
+    def queue_outcome_job(self, run_url: str) -> str:
+        """Return the id of a job that succeeds when the run is complete, or "" if none can be queued."""
 
 
 def check_kind(kind: str, executor: Executor) -> None:
@@ -93,6 +102,14 @@ def leave_gate(run_url: str, executor: Executor, skipped: Collection[str] = ()) 
         f"warning: this run will NOT continue after a failure, since the executor {executor.name} cannot "
         f"queue a driver. After a failure, type: tokenmill resume {shlex.quote(run_url)} --detach"
     )
+
+
+def offer_outcome_job(run_url: str, executor: Executor) -> str:
+    """Queue a job that succeeds when a detached run is complete, and return a message with its id, or ""."""
+    job_id = executor.queue_outcome_job(run_url) if isinstance(executor, ReportsOutcome) else ""
+    if not job_id:
+        return ""
+    return f"to queue a job of your own behind the whole run: sbatch --dependency=afterok:{job_id} SCRIPT"
 
 
 def with_standby(

@@ -92,7 +92,7 @@ class SplitLine:
             return choose_run_dir(self.shorthand or recipe, run_dir)
         folder = choose_run_dir(self.job_name.read_word(), run_dir)
         effect = f"names the run folder {folder}" if run_dir is None else "has no effect with --run-dir"
-        print_note(f"{self.job_name} {effect}; the names of SLURM jobs are fixed")
+        print_note(f"{self.job_name} {effect}; the names of SLURM jobs begin with the folder's name")
         return folder
 
     def check_output(self, recipe: Recipe, run_dir: str, *, is_detached: bool = False) -> None:

@@ -25,6 +25,7 @@ from tokenmill.executors.waiting.submissions import (
     abandon,
     controllers_of,
     is_open,
+    list_outcome_jobs,
     submissions_of,
 )
 from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE, is_running
@@ -231,6 +232,7 @@ class _Cancellation:
 
     def _queue(self) -> QueueAnswer:
         controllers = controllers_of(self._run_url) if self._is_whole_run else []
+        controllers += list_outcome_jobs(self._run_url) if self._is_whole_run else []
         return self._access.view_queue(
             lambda: [*controllers, *submissions_of(self._folders)], timeout_seconds=None
         )

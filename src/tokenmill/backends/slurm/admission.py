@@ -69,7 +69,7 @@ def check_submission(request: RunRequest, executor: SubmittingExecutor) -> RunCh
     if request.detach and executor.site.nodes_can_submit:
         with check.collecting():
             executor.limit_policy.check_controller(request.controller)
-    with check.collecting():
+    with check.collecting(), on_cluster(executor.site.for_controller().cluster):
         refuse_failed_dependency(request.dependency, request.run_url)
     # Scripts are previewed with a snapshot of the current code, which a run that keeps its own does not need.
     keeps_snapshot = executor.code.keeps_snapshot and not request.is_dry_run

@@ -1,12 +1,13 @@
 """Submit and track a run's controllers, which are drivers that run as SLURM jobs.
 
 A controller keeps a run going after the user has logged out. The SLURM executor calls this module to submit
-three kinds of controller:
+four kinds of controller:
 
 - ``job``: a long-running driver, which submits its successor shortly before its time limit.
 - ``gate``: a short job that starts after the run's queued jobs have ended, submits the remaining work
   and the next gate, and exits.
 - ``dependency``: a job that only waits for the run's ``--dependency`` (see ``dependency_watch``).
+- ``outcome``: a job that only reports whether the run is complete (see ``commands.outcome``).
 
 A running ``job`` or ``gate`` controller also queues a *standby*, a copy that SLURM starts only if the
 controller fails. Each controller's script, logs and records are in ``controllers/TOKEN`` in the run folder.
@@ -26,6 +27,7 @@ from typing import Any, Protocol
 from tokenmill import storage
 from tokenmill.backends.slurm.cluster.quotes import record_controller_start, record_quotes
 from tokenmill.backends.slurm.cluster.user_limits import seconds_of
+from tokenmill.backends.slurm.commands import outcome
 from tokenmill.backends.slurm.commands.awaited_runs import list_dependency_ids, poll_run
 from tokenmill.backends.slurm.commands.client import cancel_jobs, run_client, submit
 from tokenmill.backends.slurm.commands.clusters import current_cluster
@@ -49,6 +51,8 @@ from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.dependency import read_open_dependency
 from tokenmill.executors.waiting.episodes import WaitEpisode
+from tokenmill.executors.waiting.job_names import build_name, build_prefix
+from tokenmill.executors.waiting.submissions import OUTCOME_KIND
 from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.files.events import Event, record_event, warn_once
 from tokenmill.run_folder.files.paths import is_run
@@ -128,7 +132,7 @@ class Controller:
 
     run_url: str
     kind: str
-    """The controller's kind: ``job``, ``gate`` or ``dependency``."""
+    """The controller's kind: ``job``, ``gate``, ``dependency`` or ``outcome``."""
     token: str
     """The controller's unique ID of eight hexadecimal digits."""
     is_standby: bool = False
@@ -144,8 +148,11 @@ class Controller:
 
     @property
     def name(self) -> str:
-        """The SLURM job name."""
-        return f"{NAME_PREFIX}-{self.kind}-{self.token}-c0"
+        """The SLURM job name. Once the controller is submitted, it outlasts a renaming of the run."""
+        intent_url = storage.join(self.url, "intent.json")
+        if storage.exists(intent_url):
+            return str(storage.read_json(intent_url)["name"])
+        return build_name(build_prefix(self.run_url), self.kind, self.token)
 
     @property
     def url(self) -> str:
@@ -172,6 +179,8 @@ def _header(controller: Controller, executor: Submitter, after: Sequence[str]) -
     }
     if controller.dependency:  # a dependency job runs no driver, so it needs no warning signal
         flags |= {"dependency": controller.dependency, "kill-on-invalid-dep": "yes", "signal": ""}
+    if controller.kind == OUTCOME_KIND:
+        flags["signal"] = ""
 
     # Add the resources and the site's flags.
     limit_seconds = 60 * (executor.controller_seconds // 60)  # whole minutes; rounding up may exceed a limit
@@ -225,9 +234,12 @@ def controller_script(controller: Controller, executor: Submitter, after: Sequen
     if controller.dependency:  # a dependency job only creates an empty marker file
         marker_path = storage.local_path(storage.join(controller.url, FULFILLED_MARK))
         return "\n".join(["#!/bin/bash", *header, f": >{shlex.quote(str(marker_path))}", ""])
-    command = python_command("-u", "-m", "tokenmill.cli", "drive", controller.run_url, python=site.python)
     lines = ["#!/bin/bash", *header, *setup_lines(site)]
     lines += code_lines(snapshot_path(controller.run_url, read_frozen(controller.run_url)))
+    if controller.kind == OUTCOME_KIND:
+        command = python_command("-u", "-m", outcome.__name__, controller.run_url, python=site.python)
+        return "\n".join([*lines, f"exec {shlex.join(command)}", ""])
+    command = python_command("-u", "-m", "tokenmill.cli", "drive", controller.run_url, python=site.python)
     # A job cannot ask, and the user has agreed to the run when the first controller was submitted. This is a
     # variable and not an option, since the run's frozen code may lack the option.
     lines.append(f"export {CONFIRMED_VARIABLE}={shlex.quote(os.path.realpath(controller.run_url))}")
@@ -265,6 +277,22 @@ def start_dependency_job(run_url: str, dependency: str, executor: Submitter) -> 
     return job.token
 
 
+def queue_outcome_job(run_url: str, executor: Submitter) -> str:
+    """Queue the job that succeeds when a detached run is complete, unless it is queued, and return its id.
+
+    Returns an empty string if the user's queue has no room for it, or SLURM refuses it.
+    """
+    try:
+        if job_id := outcome.find_outcome_job(run_url):
+            return job_id
+        if not executor.limit_policy.has_room_for_standby():
+            return ""
+        return _submit(_new_controller(run_url, OUTCOME_KIND, executor), executor, poll_run(run_url).job_ids)
+    except SubmissionError as error:
+        warn_once(f"no SLURM job stands for the whole run: {error.what}: {error.got}")
+        return ""
+
+
 def _new_controller(run_url: str, kind: str, executor: Submitter) -> Controller:
     """Return a controller with a new token, which avoids the run's excluded nodes where it can."""
     if not storage.is_local(run_url):
@@ -299,6 +327,8 @@ def _submit(controller: Controller, executor: Submitter, after: Sequence[str]) -
     job_id = submit(controller.name, script_path, f"{controller.kind} controller", on_silence)
     receipt = {"job_id": job_id, "name": controller.name}
     storage.write_atomic(storage.join(controller.url, "receipt.json"), storage.dump_json(receipt))
+    if controller.kind != OUTCOME_KIND:
+        outcome.postpone_outcome_job(controller.run_url)
     return job_id
 
 

@@ -19,20 +19,21 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.backends.slurm import controller
-from tokenmill.backends.slurm.commands.awaited_runs import poll_run, warn_of_unknown_jobs
+from tokenmill.backends.slurm.commands.awaited_runs import poll_run
 from tokenmill.backends.slurm.commands.client import cancel_jobs, run_client
 from tokenmill.backends.slurm.commands.clusters import on_cluster
+from tokenmill.backends.slurm.commands.forgotten_jobs import settle_forgotten_jobs
 from tokenmill.backends.slurm.controller import DEPENDENCY_KIND, FULFILLED_MARK, Controller
-from tokenmill.backends.slurm.policy.controllers import is_controller
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.waiting.dependency import (
     RunDependency,
     describe_dropping,
+    has_awaited_jobs,
     parse_dependency,
     read_open_dependency,
-    split_conditions,
     write_dependency,
 )
+from tokenmill.executors.waiting.job_names import is_controller
 from tokenmill.executors.waiting.submissions import controllers_of
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.reading import driver_of, folders_of
@@ -127,8 +128,14 @@ class DependencyWatch:
                 return replace(dependency, jobs_outcome="failed")
             # A gate would have recorded a failure. Since none did, the run was cancelled and is now being
             # resumed, so submit a new dependency job.
-        warn_of_unknown_jobs([job_id for _, job_id in split_conditions(dependency.jobs)])
-        token = controller.start_dependency_job(run_url, dependency.jobs, self._executor)
+        return self._start_waiting(run_url, dependency)
+
+    def _start_waiting(self, run_url: str, dependency: RunDependency) -> RunDependency:
+        """Submit the dependency job, unless the awaited jobs have long ended, and return the new record."""
+        open_jobs = settle_forgotten_jobs(dependency.jobs, where=run_url, fix=_describe_skipping(run_url))
+        if not open_jobs:
+            return replace(dependency, jobs_outcome="fulfilled")
+        token = controller.start_dependency_job(run_url, open_jobs, self._executor)
         self._seen_tokens.add(token)
         return replace(dependency, token=token)
 
@@ -140,9 +147,17 @@ class DependencyWatch:
 
 
 def refuse_failed_dependency(dependency: str, run_url: str) -> None:
-    """Raise ``SubmissionError`` if a run that ``--dependency`` names has already ended in the wrong way."""
-    for kind, awaited_url in parse_dependency(dependency).runs:
+    """Raise ``SubmissionError`` if a run or a forgotten job of ``--dependency`` can never fulfil it."""
+    parsed = parse_dependency(dependency)
+    for kind, awaited_url in parsed.runs:
         _is_fulfilled_by_run(run_url, kind, awaited_url)
+    if not has_awaited_jobs(run_url, parsed.jobs):
+        settle_forgotten_jobs(parsed.jobs, where=run_url, fix=_describe_skipping(run_url))
+
+
+def _describe_skipping(run_url: str) -> str:
+    """Return the way to start a run, which need not exist yet, without its dependency."""
+    return describe_dropping(run_url) if is_run(run_url) else "omit --dependency"
 
 
 def _is_fulfilled_by_run(run_url: str, kind: str, awaited_url: str) -> bool:
@@ -165,10 +180,9 @@ def _is_fulfilled_by_run(run_url: str, kind: str, awaited_url: str) -> bool:
 
 def _unfulfillable_error(run_url: str, reason: str, stopped_url: str = "") -> SubmissionError:
     """Build the error for a dependency that can never be fulfilled."""
-    exists = is_run(run_url)
-    fix = f"to start the run anyway: {describe_dropping(run_url) if exists else 'omit --dependency'}"
+    fix = f"to start the run anyway: {_describe_skipping(run_url)}"
     if stopped_url:
-        next_step = "resume this run" if exists else "repeat this command"
+        next_step = "resume this run" if is_run(run_url) else "repeat this command"
         fix = f"tokenmill resume {shlex.quote(stopped_url)} --detach, then {next_step}; {fix}"
     return SubmissionError(
         "the run cannot start",

@@ -56,7 +56,6 @@ from tokenmill.backends.slurm.scripts.arithmetic import Packing
 from tokenmill.backends.slurm.scripts.container_faults import check_last_start, image_error
 from tokenmill.backends.slurm.scripts.mounts import host_view
 from tokenmill.backends.slurm.scripts.script import (
-    NAME_PREFIX,
     LaunchChunk,
     batch_script,
     chunks_of,
@@ -74,7 +73,8 @@ from tokenmill.executors.refusals import RunCheck, RunRequest
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.container import HostView, missing_image, other_form, write_wrapper
 from tokenmill.executors.sites.site import Site
-from tokenmill.executors.waiting.submissions import QueueAnswer, controllers_of, submission_of
+from tokenmill.executors.waiting.job_names import PREFIX_KEY, build_prefix
+from tokenmill.executors.waiting.submissions import QueueAnswer, submission_of
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Job, Resources
@@ -172,6 +172,11 @@ class SlurmExecutor(SlurmQueue):
         """Queue a gate job that continues a detached run, and return a message for the user."""
         return controller.leave_gate(run_url, self)
 
+    @on_its_cluster
+    def queue_outcome_job(self, run_url: str) -> str:
+        """Return the id of a job that succeeds when the run is complete, or "" if none can be queued."""
+        return controller.queue_outcome_job(run_url, self)
+
     @contextmanager
     def standby(self, run_url: str, kind: str, job_id: str) -> Iterator[None]:
         """Keep a standby controller queued during the block, to replace job ``job_id`` if it dies."""
@@ -242,8 +247,7 @@ class SlurmExecutor(SlurmQueue):
             for chunk in chunks_of(launch, self.max_array_size):
                 needed_nodes[job_name(launch, chunk)] = num_nodes
         for run_url in {launch.folder.run_url for launch in launches}:
-            for submission in controllers_of(run_url):
-                needed_nodes |= {f"{NAME_PREFIX}-{kind}-{submission.token}-c0": 1 for kind in ("job", "gate")}
+            needed_nodes |= dict.fromkeys(controller.controller_names(run_url), 1)
 
         all_updated = True
         for route in self.site.clusters:  # each cluster ignores the job names that it does not know
@@ -404,7 +408,10 @@ class SlurmExecutor(SlurmQueue):
 
         # Record the launch before calling sbatch, so that its SLURM jobs can be found even after a crash.
         self.code.record(launch)
-        details: dict[str, Any] = {"route": current_cluster()}
+        details: dict[str, Any] = {
+            "route": current_cluster(),
+            PREFIX_KEY: build_prefix(launch.folder.run_url),
+        }
         if packing:
             details["packing"] = asdict(packing)
         record_intent(self._fitted(launch), SlurmExecutor.name, self.cluster_name, details)

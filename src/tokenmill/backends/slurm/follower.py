@@ -12,13 +12,15 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tokenmill.backends.slurm.commands.awaited_runs import poll_run, warn_of_unknown_jobs
+from tokenmill import storage
+from tokenmill.backends.slurm.commands.awaited_runs import poll_run
 from tokenmill.backends.slurm.commands.client import submit
 from tokenmill.backends.slurm.commands.clusters import on_cluster
+from tokenmill.backends.slurm.commands.forgotten_jobs import settle_forgotten_jobs
 from tokenmill.backends.slurm.commands.headers import read_token
 from tokenmill.backends.slurm.controller import REMOTE_POLLS, SIZE, Submitter
 from tokenmill.backends.slurm.scripts.request import Need, request_flags
-from tokenmill.backends.slurm.scripts.script import NAME_PREFIX, escaped, header_line, setup_lines
+from tokenmill.backends.slurm.scripts.script import escaped, header_line, setup_lines
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import variable
 from tokenmill.errors import JobError
@@ -29,6 +31,7 @@ from tokenmill.executors.waiting.followers import (
     read_followers,
     write_followers,
 )
+from tokenmill.executors.waiting.job_names import build_name, build_prefix
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.storage.sharing import user_name
 
@@ -97,7 +100,7 @@ def queue_follower(
         typed_at: the result of ``find_typing_time``.
 
     Raises:
-        SubmissionError: SLURM refused the job.
+        SubmissionError: SLURM refused the job, or has forgotten an awaited job that may have failed.
     """
     site = executor.fitted_site.for_controller()
     follower = Follower(
@@ -107,7 +110,7 @@ def queue_follower(
         route=site.cluster,
         typed_at=typed_at,
     )
-    name = f"{NAME_PREFIX}-after-{follower.token}-c0"
+    name = build_name(build_prefix(storage.absolute(run_dir)), "after", follower.token)
     script_path = locate_follower_file(run_dir, "sbatch")
     flags: Flags = {
         "job-name": name,
@@ -118,8 +121,9 @@ def queue_follower(
         "kill-on-invalid-dep": "yes",
     }
     with on_cluster(site.cluster):
-        warn_of_unknown_jobs(job_ids)
-        conditions = [f"afterok:{job_id}" for job_id in job_ids]
+        awaited_jobs = ",".join(f"afterok:{job_id}" for job_id in job_ids)
+        open_jobs = settle_forgotten_jobs(awaited_jobs, where="--after", fix="omit --after with that id")
+        conditions = [open_jobs] if open_jobs else []
         for run_url in run_urls:
             run = poll_run(run_url, typed_at)
             conditions += [f"afterany:{job_id}" for job_id in run.job_ids]

@@ -17,7 +17,7 @@ from tokenmill.backends.slurm.commands.history import read_job_ids, read_request
 from tokenmill.backends.slurm.commands.queue_view import jobs_command, query_queues
 from tokenmill.backends.slurm.commands.states import ends_of, ran_out_of_memory
 from tokenmill.backends.slurm.scripts.arithmetic import read_packing
-from tokenmill.backends.slurm.scripts.script import NAME_PREFIX, LaunchChunk, job_name, parts_of
+from tokenmill.backends.slurm.scripts.script import LaunchChunk, job_name, parts_of
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.waiting.submissions import submission_of
@@ -81,7 +81,7 @@ def query_pending(launches: Sequence[Launch]) -> dict[tuple[str, str], int] | No
     counts: Counter[tuple[str, str]] = Counter()
     for line in lines:
         name, _, reason = line.strip().partition("|")
-        if name.startswith(NAME_PREFIX + "-") and read_token(name) in tokens:
+        if read_token(name) in tokens:
             counts[read_token(name), reason] += 1
     for launch in launches:
         _convert_jobs_to_tasks(counts, launch)

@@ -26,9 +26,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.base.environment import variable
 from tokenmill.base.system import machine_id, start_time
 from tokenmill.errors import IdentityError, InputError, StorageError, TokenmillError
+from tokenmill.executors.waiting import job_names
 from tokenmill.run_folder.files.layout import parse_numbers
 from tokenmill.run_folder.reading import DRIVER_SILENCE_SECONDS, driver_of
 
@@ -38,8 +38,6 @@ HEARTBEAT_SECONDS = 5.0
 _FIRST_HEARTBEAT_SECONDS = 2.0
 """Time allowed between a driver's claim and its first heartbeat, during which a folder is synced."""
 SILENCE_SECONDS = DRIVER_SILENCE_SECONDS
-_CONTROLLER_NAMES = ("tokenmill-job-", "tokenmill-gate-")
-"""Prefixes of the SLURM job names of controllers."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -143,7 +141,7 @@ def lock_run(run_url: str, *, is_brief: bool = False, after: int | None = None) 
         IdentityError: a live driver holds the lock, and is not brief or exceeds ``MAX_BRIEF_SECONDS``.
         OutdatedPlanError: ``after`` is given, and is not the epoch of the last driver.
     """
-    is_controller = variable("SLURM_JOB_NAME").startswith(_CONTROLLER_NAMES)
+    is_controller = job_names.is_controller()
     has_substitute = not is_controller and storage.exists(_substitute_url(run_url))
     owner = {
         "host": socket.gethostname(),

@@ -124,6 +124,14 @@ def read_open_dependency(run_url: str) -> RunDependency | None:
     return None if dependency is None or dependency.is_fulfilled else dependency
 
 
+def has_awaited_jobs(run_url: str, jobs: str) -> bool:
+    """Return whether an earlier command has made a run wait for these SLURM jobs, which it then tracks."""
+    recorded = _read_dependency(run_url)
+    if recorded is None or recorded.jobs != jobs:
+        return False
+    return bool(recorded.token) or recorded.jobs_outcome != "open"
+
+
 def _read_dependency(run_url: str) -> RunDependency | None:
     url = _locate_record(run_url)
     if not run_url or not storage.is_local(url) or not storage.exists(url):

@@ -18,6 +18,8 @@ from tokenmill.storage.sharing import user_name
 
 STATUS_SECONDS = 5.0
 """Timeout of a queue query for which a user is waiting. After it, heartbeats are used instead."""
+OUTCOME_KIND = "outcome"
+"""Kind of the job that succeeds when a detached run is complete. Its record is among the controllers'."""
 _ABANDONED = "abandoned.json"
 
 
@@ -127,6 +129,15 @@ def submissions_of(folders: Iterable[JobFolder]) -> list[Submission]:
 
 def controllers_of(run_url: str) -> list[Submission]:
     """Return the controllers (drivers that run as cluster jobs) that were submitted for a run."""
+    return [job for job in _read_controller_folder(run_url) if job.kind != OUTCOME_KIND]
+
+
+def list_outcome_jobs(run_url: str) -> list[Submission]:
+    """Return the jobs that were submitted to report a run's outcome. They do not keep the run active."""
+    return [job for job in _read_controller_folder(run_url) if job.kind == OUTCOME_KIND]
+
+
+def _read_controller_folder(run_url: str) -> list[Submission]:
     folder = storage.join(run_url, "controllers")
     urls = {token: storage.join(folder, token, "intent.json") for token in storage.list_names(folder)}
     return [

@@ -9,6 +9,7 @@ import socket
 from dataclasses import dataclass
 
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.waiting.job_names import build_name, build_prefix
 from tokenmill.storage.sharing import user_name
 
 
@@ -51,7 +52,7 @@ def _describe_task(request: SimulatedRequest, rank: int, num_tasks: int) -> dict
         "SLURM_CLUSTER_NAME": "smoke-test",
         "SLURM_JOB_ID": request.job_id,
         "SLURM_JOBID": request.job_id,
-        "SLURM_JOB_NAME": f"tokenmill-{job.name}-{request.launch.token}-c0",
+        "SLURM_JOB_NAME": build_name(build_prefix("smoke-test"), job.name, request.launch.token),
         "SLURM_JOB_PARTITION": request.partition or "default",
         "SLURM_JOB_USER": user_name(os.getuid()),
         "SLURM_JOB_UID": os.getuid(),

@@ -11,6 +11,7 @@ import re
 from tokenmill import storage
 from tokenmill.backends.slurm.commands.client import OWN_JOBS, run_client
 from tokenmill.errors import SubmissionError
+from tokenmill.executors.waiting.job_names import read_job
 
 _log = logging.getLogger("tokenmill.worker")
 
@@ -31,7 +32,7 @@ def withdraw_dependents(job_id: str, mark_url: str = "") -> bool:
         if mark_url:
             storage.write_atomic(mark_url, b"")
         dependents = _find_dependents(job_id)
-        if any(not name.startswith("tokenmill-") for name in dependents.values()):
+        if not all(map(read_job, dependents.values())):
             return False
         if dependents:
             run_client(["scancel", *dependents])

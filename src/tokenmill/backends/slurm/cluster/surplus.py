@@ -29,6 +29,7 @@ from tokenmill.backends.slurm.commands.history import read_job_ids
 from tokenmill.backends.slurm.commands.queue_view import jobs_command
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.waiting.job_names import read_job
 from tokenmill.executors.waiting.submissions import Submission, list_open_submissions
 from tokenmill.run_folder.files.locks import AdvisoryLock
 from tokenmill.run_folder.files.paths import has_manifest, is_run
@@ -53,7 +54,7 @@ class _PendingJob(NamedTuple):
 
     @property
     def is_ours(self) -> bool:
-        return self.name.startswith("tokenmill-")
+        return bool(read_job(self.name))
 
 
 @contextlib.contextmanager
@@ -162,7 +163,7 @@ def _release_dependency(job: _PendingJob, job_ids: Collection[str]) -> str:
     tokenmill's own jobs read only the parent's manifest, so they need not wait for its running tasks at all.
     A user's job still waits until those tasks have ended, as the user asked.
 
-    >>> _release_dependency(_PendingJob("8", "afterok:7,afterok:70", "tokenmill-b"), {"7"})
+    >>> _release_dependency(_PendingJob("8", "afterok:7,afterok:70", "web.b-0a1b2c3d-c0"), {"7"})
     'afterok:70'
     >>> _release_dependency(_PendingJob("9", "afterok:7,singleton", "upload"), {"7"})
     'afterany:7,singleton'

@@ -68,6 +68,13 @@ class SlurmAccounting:
                     lines_by_token[token].append(line)
         return {token: _add_up(token_lines, job_ids[token]) for token, token_lines in lines_by_token.items()}
 
+    def query_final_states(self, job_id: str) -> set[str]:
+        """Return the states in which a job or the tasks of an array have ended, if they are known."""
+        command = ["sacct", "--noheader", "--parsable2", "--allocations", "--allusers", "--format=State"]
+        answer = run_client([*command, f"--jobs={job_id}"], timeout_seconds=self._timeout_seconds)
+        states = {line.split()[0] for line in answer.splitlines() if line.strip()}  # "CANCELLED by 1000"
+        return states if states <= _ENDED | _INTERRUPTED else set()
+
     def query_usage_factors(self) -> dict[str, float]:
         """Return the ``UsageFactor`` of every QOS by its name."""
         command = ["sacctmgr", "--noheader", "--parsable2", "show", "qos", "format=name,usagefactor"]

@@ -11,7 +11,6 @@ be requeued.
 
 import math
 import re
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -23,7 +22,6 @@ from tokenmill.errors import SubmissionError
 from tokenmill.executors.waiting.dependency import read_open_dependency
 from tokenmill.executors.waiting.followers import read_followers
 from tokenmill.executors.waiting.submissions import controllers_of, list_open_submissions
-from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
 from tokenmill.run_folder.reading import driver_of, excused_jobs, folders_of, read_run
 
@@ -147,19 +145,6 @@ def _find_launcher(run_url: str, record: dict[str, Any], *, has_driver: bool) ->
     is_restarted = int(fields.get("Restarts", "0")) > int(restart_count or "0")
     is_working = fields["JobState"] in _STARTED_STATES and (has_driver or is_restarted)
     return [job_id] if is_working or fields["JobState"] in _WAITING_STATES else []
-
-
-def warn_of_unknown_jobs(job_ids: Sequence[str]) -> None:
-    """Warn about awaited jobs that SLURM does not list, which some SLURM releases treat as done."""
-    for job_id in dict.fromkeys(re.split(r"\D", job_id)[0] for job_id in job_ids):
-        try:
-            run_client(["squeue", "--all", "--noheader", "--states=all", f"--jobs={job_id}", "--format=%i"])
-        except SubmissionError as error:
-            if "Invalid job id" in error.got:
-                warn_once(
-                    f"SLURM does not list job {job_id} of the dependency. If the id is wrong, or the job has "
-                    "ended some minutes ago, SLURM may start the run whether or not that job succeeded"
-                )
 
 
 def list_dependency_ids(run_url: str) -> list[str]:

@@ -40,7 +40,7 @@ def shell_default(flag: str) -> str:
 def read_token(job_name: str) -> str:
     """Extract the submission's token from the name of a SLURM job that tokenmill submitted.
 
-    >>> read_token("tokenmill-import-model-0a1b2c3d-c0"), read_token("bash")
+    >>> read_token("web.import-model-0a1b2c3d-c0"), read_token("bash")
     ('0a1b2c3d', '')
     """
     return job_name.rpartition("-")[0].rpartition("-")[2]

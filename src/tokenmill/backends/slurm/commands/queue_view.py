@@ -20,6 +20,7 @@ from tokenmill.backends.slurm.commands.clusters import (
 )
 from tokenmill.backends.slurm.commands.headers import read_token
 from tokenmill.errors import SubmissionError
+from tokenmill.executors.waiting.job_names import read_job
 from tokenmill.executors.waiting.submissions import STATUS_SECONDS, QueuedJob, Submission
 from tokenmill.storage.sharing import user_name
 
@@ -97,7 +98,7 @@ class QueueView:
         jobs = defaultdict(list)
         for line in lines:
             fields = line.strip().split("|", 5)
-            if len(fields) == len(QueuedJob._fields) and fields[0].startswith("tokenmill-"):
+            if len(fields) == len(QueuedJob._fields) and read_job(fields[0]):
                 jobs[read_token(fields[0])].append(QueuedJob(*fields))
         # A launch that runs as steps of a shared allocation is listed under that allocation's jobs.
         step_launches = [

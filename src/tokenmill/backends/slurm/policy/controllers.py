@@ -20,19 +20,12 @@ from tokenmill.backends.slurm.policy.requests import (
     find_smallest_request,
     total_amount,
 )
-from tokenmill.backends.slurm.scripts.script import NAME_PREFIX
-from tokenmill.base.environment import variable
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.reasons import find_wait_cause
 from tokenmill.run_folder.jobs.job import Job
 
 _SHARED_LIMIT = re.compile(r"Max\w+Per(User|Account)|AssocMaxJobs|(QOS|Assoc)Grp")
 """Matches the pending reasons in ``squeue`` that name a limit shared with the user's other jobs."""
-
-
-def is_controller() -> bool:
-    """Return whether this process runs in a controller job or a gate."""
-    return bool(re.fullmatch(rf"{NAME_PREFIX}-(job|gate)-[0-9a-f]{{8}}-c0", variable("SLURM_JOB_NAME")))
 
 
 def find_conflict(controller: TresRequest, jobs: Sequence[Job], site: Site, cluster: ClusterFacts) -> str:

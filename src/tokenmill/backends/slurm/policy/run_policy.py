@@ -49,6 +49,7 @@ from tokenmill.executors.capabilities import TaskCeiling
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.refusals import CLUSTER_LIMIT_TAG, RunCheck
 from tokenmill.executors.sites.site import Site
+from tokenmill.executors.waiting.job_names import is_controller
 from tokenmill.executors.waiting.reasons import find_wait_reason
 from tokenmill.executors.waiting.submissions import QueueAnswer
 from tokenmill.run_folder.files.events import Event, record_event, warn_once
@@ -82,7 +83,7 @@ class RunPolicy:
         self._shorteners: dict[ClusterFacts, JobShortener] = {}
         self._num_polls: Counter[tuple[str, str]] = Counter()  # by launch token and pending reason
         self.site_file = Place(f"site {site.name}")
-        self.keeps_slot = controllers.is_controller()
+        self.keeps_slot = is_controller()
         """Whether submissions leave a queue slot free for the run's next controller."""
         self.leaves_rest_to_gate = False
         """Whether the user's queue is full, so that further submissions are left to a gate."""
@@ -187,7 +188,7 @@ class RunPolicy:
 
     def should_check_hours(self, jobs: Sequence[Job]) -> bool:
         """Return whether the jobs have a budget of compute hours to check. Controllers skip the check."""
-        if controllers.is_controller():
+        if is_controller():
             return False
         parts = []
         for job in jobs:
@@ -335,7 +336,7 @@ class RunPolicy:
         try:
             limit = controllers.find_queue_limit(self._read_controller_request(facts))
             # With a limit of two jobs, a controller submits no successor, but requeues itself.
-            if limit is None or limit.value <= (2 if controllers.is_controller() else 1):
+            if limit is None or limit.value <= (2 if is_controller() else 1):
                 return
             num_free = controllers.count_free_slots(limit, facts)
             parts = read_requests(script, resources, self._site, facts)
@@ -354,7 +355,7 @@ class RunPolicy:
 
     def note_full_queue(self) -> None:
         """Note that the queue is full, so that a gate exits and frees its own slot instead of waiting."""
-        if controllers.is_controller():
+        if is_controller():
             self.leaves_rest_to_gate = True
 
     def poll(self, launches: Sequence[Launch], queue: QueueAnswer) -> None:
@@ -374,7 +375,7 @@ class RunPolicy:
         for route, group in group_by_route(representatives, self._site).items():
             with on_cluster(route), contextlib.suppress(SubmissionError):
                 self.shortener.update(group, queue)
-                if route == self._controller_cluster and controllers.is_controller():
+                if route == self._controller_cluster and is_controller():
                     self._check_waits(group, queue)
 
     def _check_waits(self, launches: Sequence[Launch], queue: QueueAnswer) -> None:

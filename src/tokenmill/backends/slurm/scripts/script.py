@@ -61,6 +61,8 @@ from tokenmill.executors.sites.container import (
 from tokenmill.executors.sites.expansion import export_lines, original_lines
 from tokenmill.executors.sites.flags import GPUS, Flags, canonical_name
 from tokenmill.executors.sites.site import Site
+from tokenmill.executors.waiting.job_names import PREFIX_KEY, build_name, build_prefix
+from tokenmill.migrations.job_names import FIXED_PREFIX
 from tokenmill.run_folder.jobs.job import GangPart, Resources
 
 NAME_PREFIX = "tokenmill"
@@ -262,9 +264,11 @@ def _required_flags(launch: Launch, chunk: LaunchChunk, common: Mapping[str, Any
 
 def job_name(launch: Launch, chunk: LaunchChunk) -> str:
     """Return the SLURM job name for one ``sbatch`` call, which contains the launch's unique token."""
+    intent = launch.folder.intent(launch.allocation or launch.token)  # empty before the submission
+    prefix = intent.get(PREFIX_KEY, FIXED_PREFIX) if intent else build_prefix(launch.folder.run_url)
     if launch.allocation:
-        return f"{NAME_PREFIX}-shared-{launch.allocation}-c0"
-    return f"{NAME_PREFIX}-{launch.folder.job.name}-{launch.token}-c{chunk.number}"
+        return build_name(prefix, "shared", launch.allocation)
+    return build_name(prefix, launch.folder.job.name, launch.token, chunk.number)
 
 
 def exported(site: Site) -> str:

@@ -44,6 +44,7 @@ from tokenmill.executors.planning.groups import (
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.container import missing_image
 from tokenmill.executors.sites.site import Site
+from tokenmill.executors.waiting.job_names import PREFIX_KEY, build_prefix
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.ledger import JobFolder
@@ -305,11 +306,11 @@ class SlurmGroups:
         executor = self._executor
         first = request.launches[0]
         executor.limit_policy.keep_slot(script, first.asked)
+        prefix = build_prefix(first.folder.run_url)
+        details = {**details, "time_seconds": request.time_seconds, PREFIX_KEY: prefix}
         for launch in request.launches:
             executor.code.record(launch)
-            record_intent(
-                launch, "slurm", executor.cluster_name, {**details, "time_seconds": request.time_seconds}
-            )
+            record_intent(launch, "slurm", executor.cluster_name, details)
             storage.write_atomic(storage.join(launch.url, "chunk0.sbatch"), script.encode())
         executor.limit_policy.shortener.record(script, first)
         record_quotes(first.url, executor.quote(script, first.asked))
