@@ -30,6 +30,7 @@ _MODULES = {
     "open_run": "api.runs",
     "plan": "api.running",
     "read_documents": "api.documents",
+    "resume": "api.resuming.function",
     "run": "api.running",
     "submitit": "api.submitit",
 }

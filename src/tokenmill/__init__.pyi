@@ -7,6 +7,7 @@ from tokenmill.api.exporting import export
 from tokenmill.api.function_map import map as map
 from tokenmill.api.model import Model, load_model
 from tokenmill.api.plan_view import RunPlan
+from tokenmill.api.resuming.function import resume
 from tokenmill.api.running import plan, run
 from tokenmill.api.runs import Run, open_run
 from tokenmill.api.submitit.executor import AutoExecutor as AutoExecutor
@@ -27,6 +28,7 @@ __all__ = [
     "open_run",
     "plan",
     "read_documents",
+    "resume",
     "run",
 ]
 __version__: str

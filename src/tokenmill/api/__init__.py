@@ -7,6 +7,7 @@
 These modules define the public names of ``tokenmill``::
 
     running             ``run`` and ``plan``
+    resuming.function   ``resume``
     runs                ``open_run``: state, metrics, outputs and curves
     documents           ``read_documents``
     model               ``load_model``: generate, chat and score

@@ -17,7 +17,7 @@ from typing import Any
 from tokenmill import recipes, storage
 from tokenmill.config import yaml_values
 from tokenmill.config.values import build
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.executors.references.finder import HOME, use_input_home
 from tokenmill.migrations.written_options import upgrade_overrides, upgrade_recipe_text
 from tokenmill.recipes.draft import is_shipped
@@ -99,10 +99,11 @@ def read_command(run_dir: str) -> SavedCommand:
 def read_recipe_values(run_dir: str) -> yaml_values.Values:
     """Return the values of a run's recipe file, with the run's saved overrides applied."""
     saved = read_command(run_dir)
-    return preview_overrides(_read_values(saved), saved.overrides)
+    return preview_overrides(read_file_values(saved), saved.overrides)
 
 
-def _read_values(saved: SavedCommand) -> yaml_values.Values:
+def read_file_values(saved: SavedCommand) -> yaml_values.Values:
+    """Return the values of a command's recipe file, without the command's overrides."""
     if saved.text:
         return yaml_values.parse_yaml(saved.text, saved.recipe)
     return yaml_values.load_yaml(_shipped_file(saved.recipe))
@@ -112,18 +113,23 @@ def load_for_run(
     path: str, overrides: Sequence[str], run_dir: str, *, may_omit_robots: bool = True
 ) -> Recipe:
     """Load a recipe for a run folder, given its saved command. See ``recipes.for_run.load_command``."""
+    values = yaml_values.load_yaml(recipes.find_recipe(path))
+    return _load_values(values, overrides, run_dir, may_omit_robots=may_omit_robots)
 
+
+def _load_values(
+    values: yaml_values.Values, overrides: Sequence[str], run_dir: str, *, may_omit_robots: bool = True
+) -> Recipe:
     def read_saved() -> GivenRecipe | None:
         if not storage.exists(storage.join(run_dir, COMMAND_JSON)):
             return None
         saved = read_command(run_dir)
         return GivenRecipe(
-            values=_read_values(saved),
+            values=read_file_values(saved),
             overrides=yaml_values.parse_overrides(saved.overrides),
             working_dir=saved.working_dir,
         )
 
-    values = yaml_values.load_yaml(recipes.find_recipe(path))
     typed = GivenRecipe(values=values, overrides=yaml_values.parse_overrides(overrides))
     return load_command(typed, run_dir, read_saved, may_omit_robots=may_omit_robots)
 
@@ -175,15 +181,19 @@ def _relocate(saved: SavedCommand, run_dir: str) -> SavedCommand:
     )
 
 
-def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, SavedCommand]:
+def load_changed(
+    run_dir: str, overrides: Sequence[str], edited: SavedCommand | None = None
+) -> tuple[Recipe, str, SavedCommand]:
     """Load a run's recipe with additional overrides, for ``resume --set``.
 
+    ``edited`` is the command of ``resume --recipe``, which takes the place of the saved one.
     Returns the recipe, the file that it comes from, and the command to save.
 
     Raises:
         ConfigError: an override is invalid, or more would change than the overrides ask for.
     """
-    saved = read_command(run_dir)
+    last_command = read_command(run_dir)
+    saved = edited or last_command
     run_url = storage.absolute(run_dir)
     file = _find_file(saved, run_url)
     new_overrides = expand_override_paths(
@@ -205,7 +215,8 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
         _refuse_relative_inputs(new_overrides, working_dir, run_url)
     with contextlib.chdir(working_dir), use_input_home(Path(saved.installation)):
         with contextlib.suppress(InputError):  # an input may have moved, and a new override may say where to
-            _refuse_other_jobs(load_for_run(file, saved.overrides, run_url), changed_command, run_url)
+            unchanged = _load_values(read_file_values(last_command), last_command.overrides, run_url)
+            _refuse_other_jobs(unchanged, changed_command, run_url)
         return load_for_run(file, changed_command.overrides, run_url), file, changed_command
 
 
@@ -229,10 +240,24 @@ def _find_file(saved: SavedCommand, run_url: str) -> str:
         return copy
     print(
         f"{saved.recipe} has changed or no longer exists, so the run uses its saved copy: {copy}. "
-        "To apply changes to the file, use `tokenmill run`",
+        f"To apply the edits, add --recipe {shlex.quote(saved.recipe)}",
         file=sys.stderr,
     )
     return copy
+
+
+def report_ignored_edits(run_dir: str) -> None:
+    """Print how to apply the edits, if the values in a run's recipe file differ from the saved ones."""
+    with contextlib.suppress(TokenmillError, OSError):  # the run needs neither its command nor the file
+        saved = read_command(run_dir)
+        if not saved.text or not storage.is_local(saved.recipe):
+            return
+        if yaml_values.load_yaml(saved.recipe).mapping != read_file_values(saved).mapping:
+            print(
+                f"{saved.recipe} has been edited, but the run keeps its values. To apply the edits: "
+                f"{shlex.join(['tokenmill', 'resume', run_dir, '--recipe', saved.recipe])}",
+                file=sys.stderr,
+            )
 
 
 def _refuse_relative_inputs(overrides: Sequence[yaml_values.Override], folder: str, run_url: str) -> None:

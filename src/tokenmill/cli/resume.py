@@ -13,17 +13,15 @@ from typing import Annotated
 
 import typer
 
-from tokenmill import recipes, storage
+from tokenmill import storage
 from tokenmill.api.driving import (
     KeepOption,
     RecipeRun,
     ReleaseOption,
     RunMode,
-    releasing,
     start_run,
 )
-from tokenmill.api.flags import print_flag_values, print_note
-from tokenmill.api.hardware import list_budget_overrides
+from tokenmill.api.flags import print_flag_values
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.options import (
     ControllerOption,
@@ -35,8 +33,15 @@ from tokenmill.api.options import (
     print_warning,
 )
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
-from tokenmill.api.resuming.request import Resumption
-from tokenmill.api.saved_command import load_changed, read_command, read_recipe_values
+from tokenmill.api.resuming.edited_recipe import read_edited_recipe
+from tokenmill.api.resuming.loading import (
+    ResumeRequest,
+    load_resumed_run,
+    refuse_older_code,
+    select_flags,
+    translate_resume_flags,
+)
+from tokenmill.api.saved_command import read_command
 from tokenmill.api.script_variables import check_resumed_variables
 from tokenmill.cli.command import RunArgument
 from tokenmill.cli.recipe_flags import current_line, recipe_command
@@ -48,16 +53,8 @@ from tokenmill.executors.control.trust import confirm_remote_modules, confirm_ru
 from tokenmill.executors.frozen.snapshot import has_other_release
 from tokenmill.executors.references.checkpoint_names import choose_step, open_history, parse_step_name
 from tokenmill.operations.repeating import use_repeated_modules
-from tokenmill.recipes.flags.allocation import FILL_FLAG, wants_filling
-from tokenmill.recipes.flags.resources import COUNTS
 from tokenmill.recipes.flags.standard import find_standard_name
-from tokenmill.run_folder.files.paths import locate_run_file
-from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.jobs.kinds import read_kinds
-from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.output_request import read_output_request
-from tokenmill.run_folder.quota.intermediates import with_release
-from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.names import PICKLES
 
 _LENGTH_OPTIONS = ("steps", "epochs", "train-tokens", "minutes", "hours")
@@ -97,6 +94,15 @@ class ResumeOptions(PlacementOptions):
             metavar="STEP",
             min=1,
             help="Continue training from the checkpoint of this step. Later checkpoints are kept.",
+        ),
+    ] = None
+    recipe: Annotated[
+        str | None,
+        typer.Option(
+            "--recipe",
+            metavar="FILE",
+            help="Apply the edits in this recipe file, such as a new source of the mixture. The run keeps "
+            "its earlier flags, except for the values that you have edited.",
         ),
     ] = None
     overrides: SetOption = None
@@ -139,23 +145,34 @@ def resume(
     update_code = options.pop("update_code", False)  # it is not saved for later commands
     overrides = parse_overrides(options.pop("overrides", None))
     from_step = options.pop("from_step", None)
+    recipe_file = options.pop("recipe", None)
     mode_options = {name: options.pop(name, False) for name in _MODE_OPTIONS}
     mode = RunMode(detach=detach, controller=controller, **mode_options)
     dry_run = mode.dry_run
     if not update_code and not dry_run and has_other_release(run_dir):
+        if recipe_file is not None:
+            saved_placement = load_placement(run_dir, PlacementOptions(**options))
+            refuse_older_code(run_dir, saved_placement, "--recipe", "add --update-code")
         _hand_over_as_typed(run_dir, PlacementOptions(**options))
     _refuse_increments(overrides)
-    _drop_unusable_fill_flag(run_dir)
-    resumption = _read_resumption(from_step)
+    line = current_line()
+    line.flags, resumption = select_flags(run_dir, line.flags, from_step)
     if overrides:
         # This raises if the run has no saved command.
         read_command(run_dir)
     run_placement = load_placement(run_dir, PlacementOptions(**options))
+    request = ResumeRequest(
+        run_dir=run_dir,
+        overrides=overrides,
+        edited=None if recipe_file is None else read_edited_recipe(run_dir, recipe_file),
+        resumption=resumption,
+        release=release,
+        update_code=update_code,
+    )
 
     # Turn the recipe flags into overrides, and put those of --set after them.
-    flag_overrides = _resolve_flags(run_dir, run_placement, overrides, resumption, is_plan=dry_run)
+    flag_overrides = _resolve_flags(request, run_placement, is_plan=dry_run)
     overrides = [*flag_overrides, *overrides]
-    resumption = replace(resumption, given=_list_jobs_with_resume_input(overrides))
 
     # A run on SLURM continues under its frozen code.
     if not update_code and not dry_run:
@@ -169,9 +186,7 @@ def resume(
         if not dry_run:
             serve_torchrun_rank(run_placement, run_dir)
             check_resumed_variables(run_dir, accepts_changes=mode.keep_old_inputs or mode.use_new_inputs)
-        run = _load_run(run_dir, overrides, release=release, update_code=update_code)
-        run = replace(run, recipe=_without_earlier_stops(run.recipe, run.overrides), resumption=resumption)
-        line = current_line()
+        run = load_resumed_run(replace(request, overrides=overrides))
         is_detached = detach or controller != "process"
         earlier = read_output_request(run_dir)
         if earlier and earlier.belongs_to(run_dir) and not (line.output_file or is_detached):
@@ -188,16 +203,19 @@ def resume(
         raise_if_script_unfinished(run_dir)
 
 
-def _load_run(run_dir: str, overrides: list[Override], *, release: bool, update_code: bool) -> RecipeRun:
-    """Return the stored run, with the overrides applied."""
-    recorded_recipe = _load_recorded_recipe(run_dir)
-    if overrides:
-        return _build_changed_run(
-            run_dir, overrides, release or _had_release_flag(recorded_recipe), update_code
-        )
-    return _build_unchanged_run(
-        run_dir, releasing(recorded_recipe) if release else recorded_recipe, update_code
+def _resolve_flags(request: ResumeRequest, placement: PlacementOptions, *, is_plan: bool) -> list[Override]:
+    """Translate the recipe flags of this command into overrides of the stored run."""
+    line = current_line()
+    overrides = translate_resume_flags(
+        request,
+        line.flags,
+        placement,
+        lambda values, later: line.resolve(values, placement, later, is_plan=is_plan),
     )
+    if sys.argv[1:2] == ["resume"]:
+        # The command may start again under the run's frozen code, and the flags have left sys.argv.
+        sys.argv[2:2] = [word for override in overrides for word in ("--set", override)]
+    return overrides
 
 
 def _write_output(run: RecipeRun, output: Output) -> None:
@@ -260,120 +278,3 @@ def _refuse_increments(overrides: Sequence[Override]) -> None:
                 where=option,
                 fix="pass the new total: for example, 6 to add 2 to a total of 4",
             )
-
-
-def _read_resumption(from_step: int | None) -> Resumption:
-    """Build the request to continue training from ``--from-step`` and the ``--job`` flags."""
-    line = current_line()
-    job_flags = [flag for flag in line.flags if flag.name == "job"]
-    if from_step is not None and job_flags == line.flags:
-        line.flags = []  # --job selects the job for --from-step here, and the recipe would refuse it alone
-    return Resumption(from_step=from_step, jobs=tuple(job for flag in job_flags for job in flag.read_items()))
-
-
-def _list_jobs_with_resume_input(overrides: Sequence[str]) -> tuple[str, ...]:
-    """Return the names of the jobs whose resume input is set by an override."""
-    # The path of such an override is ("jobs", JOB, "inputs", RESUME_INPUT).
-    paths = [override.path for override in parse_overrides(overrides)]
-    return tuple(str(path[1]) for path in paths if path[2:] == ("inputs", RESUME_INPUT))
-
-
-def _without_earlier_stops(recipe: Recipe, overrides: Sequence[str]) -> Recipe:
-    """Return the recipe without any ``stop_at_step`` of an earlier command, so that training continues.
-
-    Each job's ``branched_from`` is cleared too. ``lay_out`` finds it again for every job that has not
-    changed.
-    """
-    jobs_to_stop = {
-        override.path[1] for override in parse_overrides(overrides) if override.path[2:] == ("stop_at_step",)
-    }
-    jobs = [
-        replace(job, branched_from="", stop_at_step=job.stop_at_step if job.name in jobs_to_stop else 0)
-        for job in recipe.jobs
-    ]
-    return replace(recipe, jobs=tuple(jobs))
-
-
-def _resolve_flags(
-    run_dir: str,
-    placement: PlacementOptions,
-    set_overrides: Sequence[str],
-    request: Resumption,
-    *,
-    is_plan: bool,
-) -> list[Override]:
-    """Translate the recipe flags of this command into overrides of the stored run."""
-    line = current_line()
-    if not line.flags:
-        return []
-    saved_overrides = parse_overrides(read_command(run_dir).overrides)
-    sweep_overrides = [override for override in saved_overrides if override.path[0] == "sweep"]
-    values = read_recipe_values(run_dir)
-    overrides = line.resolve(values, placement, [*sweep_overrides, *set_overrides], is_plan=is_plan)
-    all_overrides = [*saved_overrides, *overrides, *set_overrides]
-    overrides += list_budget_overrides(values, all_overrides, placement, "", run_dir)
-    fills_allocation = wants_filling(line.flags)
-    if fills_allocation and not any(find_standard_name(flag.name) in COUNTS for flag in line.flags):
-        from tokenmill.api.resuming.filling import drop_needless_sizes  # deferred: it imports the trainers
-
-        recipe = _load_recorded_recipe(run_dir)
-        overrides = drop_needless_sizes(
-            overrides,
-            set_overrides,
-            recipe,
-            storage.absolute(run_dir),
-            from_step=request.from_step,
-            jobs=request.jobs,
-        )
-    num_training_jobs = sum(kind.is_training for kind in read_kinds(read_run(run_dir)).values())
-    if num_training_jobs > 1:
-        from tokenmill.api.resuming.stages import spare_finished_trainings  # deferred: few runs have several
-
-        overrides = spare_finished_trainings(overrides, storage.absolute(run_dir))
-    if sys.argv[1:2] == ["resume"]:
-        # The command may start again under the run's frozen code, and the flags have left sys.argv.
-        sys.argv[2:2] = [word for override in overrides for word in ("--set", override)]
-    return overrides
-
-
-def _drop_unusable_fill_flag(run_dir: str) -> None:
-    """Remove ``--fill-allocation`` from the flags if it is off, or the run cannot change its size."""
-    line = current_line()
-    if wants_filling(line.flags):
-        from tokenmill.api.resuming.filling import explain_fixed_size  # deferred: it imports the trainers
-
-        job_names = [job for flag in line.flags if flag.name == "job" for job in flag.read_items()]
-        reason = explain_fixed_size(_load_recorded_recipe(run_dir), storage.absolute(run_dir), job_names)
-        if not reason:
-            return
-        print_note(f"--{FILL_FLAG} does not resize the jobs of this run, since {reason}")
-    line.flags = [flag for flag in line.flags if find_standard_name(flag.name) != FILL_FLAG]
-
-
-def _load_recorded_recipe(run_dir: str) -> Recipe:
-    return recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
-
-
-def _build_unchanged_run(run_dir: str, recipe: Recipe, update_code: bool) -> RecipeRun:
-    return RecipeRun(
-        recipe=recipe, run_dir=run_dir, is_recorded=True, keeps_code=not update_code, retry_failed=True
-    )
-
-
-def _build_changed_run(run_dir: str, overrides: Sequence[str], release: bool, update_code: bool) -> RecipeRun:
-    changed, file, saved_command = load_changed(run_dir, overrides)
-    return RecipeRun(
-        recipe=releasing(changed) if release else changed,
-        run_dir=run_dir,
-        file=file,
-        overrides=saved_command.overrides,
-        command=saved_command,
-        keeps_code=not update_code,
-        retry_failed=True,
-    )
-
-
-def _had_release_flag(recorded: Recipe) -> bool:
-    """Return whether an earlier ``run`` or ``resume`` had ``--release``."""
-    released_ports = [set(job.release) for job in recorded.jobs]
-    return any(released_ports) and released_ports == [set(job.release) for job in with_release(recorded).jobs]

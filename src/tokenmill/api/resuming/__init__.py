@@ -1,5 +1,8 @@
 """Decide how a training job continues when the user changes its options, before anything is queued.
 
+function    ``tokenmill.resume``
+loading     the stored run with the flags and overrides of ``resume``
+edited_recipe  the edits of ``resume --recipe FILE``, joined with the run's earlier flags
 request     the options of ``resume``, and the entry point to the other modules
 branches    which checkpoint ``resume`` continues, and what it prints or asks
 obstacles   the reasons why a training job cannot continue from a checkpoint

@@ -72,7 +72,7 @@ _RECIPE_NAME_BY_FLAG = {
 """The recipe input or declared option that another tool's flag means, if the recipe has it."""
 _LATER_ALIASES = ("ngram", "scheduler")
 """Aliases over which a config key of the same name takes precedence."""
-LATER_COMMAND_OPTIONS = ("after", "dependency", "requeue", "smoke-test")
+LATER_COMMAND_OPTIONS = ("after", "dependency", "recipe", "requeue", "smoke-test")
 """Command options that were added after recipes could use these names. Such a recipe keeps its flag."""
 _VALUE_TRANSLATIONS = {**TRL_VALUES, "pp-schedule": {"1f1b": "1f1b", "gpipe": "afab"}}
 """tokenmill's value for each value of another tool, by the name of the flag."""
