@@ -93,7 +93,7 @@ def bill_rows(work: Path, cluster: Cluster, site: Sequence[str]) -> list[Row]:
     estimate = read_json("status", copy, env=env | {"PATH": str(work)})["bill"]
     cores = sum(each.core_seconds for each in starts)
     billed = sum(each.billing_seconds for each in starts)
-    array = sum(each.core_seconds for each in starts if "-array-" in each.name)
+    array = sum(each.core_seconds for each in starts if ".array-" in each.name)
     held = status["jobs"][0]["usage"]["done_seconds"]  # without the workers' start, and their wait at the end
     bill = status["bill"]
     close = {"at_least": 0.95, "at_most": 1.05}
@@ -107,7 +107,7 @@ def bill_rows(work: Path, cluster: Cluster, site: Sequence[str]) -> list[Row]:
             at_most=1.3,
             depends_on_load=True,
         ),
-        new_row("starts of the gang", sum("-gang-" in each.name for each in starts), "", at_least=2),
+        new_row("starts of the gang", sum(".gang-" in each.name for each in starts), "", at_least=2),
         ratio_row("status, beside sacct", 3600 * bill["core_hours"], cores, "core-seconds", **close),
         ratio_row("with weights and usage factor", 3600 * bill["billing_hours"], billed, unit, **close),
         ratio_row("a copy away from the cluster", 3600 * away["billing_hours"], billed, unit, **close),

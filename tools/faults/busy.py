@@ -71,7 +71,7 @@ class QueueLog:
             if user == OTHER_USER:
                 other_states.append(state)
                 continue
-            name, token, _ = slurm_name.removeprefix("tokenmill-").rsplit("-", 2)
+            name, token, _ = slurm_name.rpartition(".")[2].rsplit("-", 2)
             self.tokens[name].add(token)
             self.last_listed[name] = now
             if "afterok" in dependency:

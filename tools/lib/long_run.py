@@ -179,7 +179,7 @@ class LongRun:
 
     def running_job(self, name: str) -> QueuedJob | None:
         """The running job of the gang (``train``) or of the controller (``job``)."""
-        jobs = (job for job in self.hosts.queue() or () if job.name.split("-")[1] == name)
+        jobs = (job for job in self.hosts.queue() or () if f".{name}-" in job.name)
         return next((job for job in jobs if job.state == "RUNNING"), None)
 
     def is_complete(self) -> bool:

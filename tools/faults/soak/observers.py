@@ -73,7 +73,7 @@ class Reading:
 
 def _is_gang_running(queue: Sequence[QueuedJob]) -> bool | None:
     """Whether squeue shows the gang as running; None while it ends, when either answer is right."""
-    states = {job.state for job in queue if job.name.split("-")[1] == "train"}
+    states = {job.state for job in queue if ".train-" in job.name}
     return None if "COMPLETING" in states else "RUNNING" in states
 
 

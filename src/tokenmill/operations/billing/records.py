@@ -15,7 +15,13 @@ from tokenmill.backends.queues import accounting_access
 from tokenmill.config.values import build
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors.sites.billing import QUOTE_JSON, AccountedJobs, Quote
-from tokenmill.executors.waiting.submissions import STATUS_SECONDS, Submission, controllers_of, submissions_of
+from tokenmill.executors.waiting.submissions import (
+    STATUS_SECONDS,
+    Submission,
+    controllers_of,
+    list_outcome_jobs,
+    submissions_of,
+)
 from tokenmill.run_folder.reading import find_replaced_folders, folders_of
 from tokenmill.storage.names import MANIFEST_JSON
 
@@ -104,7 +110,7 @@ def _list_submissions(run_url: str) -> Iterator[tuple[Submission, tuple[str, ...
         for folder in (*replaced.get(name, ()), current):
             for submission in submissions_of([folder]):
                 yield submission, (name,), folder.at("submissions", submission.token)
-    for submission in controllers_of(run_url):
+    for submission in (*controllers_of(run_url), *list_outcome_jobs(run_url)):
         yield submission, (), storage.join(run_url, "controllers", submission.token)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from tools.lib import injection
 
 PLAN = json.loads(os.environ["PASS_KILLS"])
-JOB = os.environ["SLURM_JOB_NAME"].removeprefix("tokenmill-").rsplit("-", 2)[0]
+JOB = os.environ["SLURM_JOB_NAME"].rpartition(".")[2].rsplit("-", 2)[0]
 opened: list[str] = []
 """The first file of this task's work, and all files after it."""
 
