@@ -13,6 +13,8 @@
 # After a time limit, a preemption or a node failure, this script starts again, and finished shards are kept.
 #SBATCH --requeue
 #SBATCH --open-mode=append
+# If a job that this one depends on fails, this one leaves the queue.
+#SBATCH --kill-on-invalid-dep=yes
 set -e
 
 # Load your modules and activate your environment here, unless you have done so before sbatch.

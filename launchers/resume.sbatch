@@ -13,9 +13,11 @@
 #SBATCH --exclusive
 #SBATCH --mem=400G
 #SBATCH --time=24:00:00
-# A requeue repeats the command. With --from-step, that continues the new branch, and does not go back again.
+# After a requeue, the job continues the saved run. With --from-step, it does not go back again.
 #SBATCH --requeue
 #SBATCH --open-mode=append
+# If a job that this one depends on fails, this one leaves the queue.
+#SBATCH --kill-on-invalid-dep=yes
 set -e
 
 # Load your modules and activate your environment here, unless you have done so before sbatch.

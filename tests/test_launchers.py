@@ -39,7 +39,9 @@ def test_launcher_has_all_sbatch_directives_before_its_first_command(name):
     header, commands = re.split(
         r"(?m)^(?=[^#\n])", (ROOT / f"launchers/{name}.sbatch").read_text(), maxsplit=1
     )
-    assert {"#SBATCH --requeue", "#SBATCH --open-mode=append"} <= set(header.splitlines())
+    assert {"#SBATCH --requeue", "#SBATCH --open-mode=append", "#SBATCH --kill-on-invalid-dep=yes"} <= set(
+        header.splitlines()
+    )
     assert "#SBATCH" not in commands
     assert f"{name}.sbatch" in (ROOT / "launchers/README.md").read_text()
 
@@ -144,6 +146,30 @@ def test_launcher_with_another_executor_takes_the_sizes_of_its_header(placement)
     result = CliRunner().invoke(app, launch("pretrain_4d", "--dry-run", *placement.split()).splitlines())
     assert result.exit_code == 0, result.output
     assert "layouts of 32 ranks" in result.output
+
+
+@pytest.mark.not_quick
+@pytest.mark.slow_except("training", "misspelt benchmark")
+@pytest.mark.parametrize(
+    ("name", "flags", "error"),
+    [
+        pytest.param("pretrain_4d", "--data runs/web --lr 1e-4 --run-dir runs/b", "", id="training"),
+        pytest.param("evaluate", "--model runs/pretrain --items high-signal", "", id="evaluation"),
+        pytest.param(
+            "evaluate", "--model runs/pretrain --items helaswag", "hellaswag", id="misspelt benchmark"
+        ),
+        pytest.param(
+            "evaluate", "--model runs/pretrain --items a.jsonl", "does not exist", id="missing file"
+        ),
+        pytest.param("pretrain_4d", "--data runs/web --tp 3", "error", id="wrong layout"),
+        pytest.param("pretrain_4d", "--data ./shards", "does not exist", id="no run folder"),
+    ],
+)
+def test_dry_run_of_a_later_link_checks_all_but_the_run_that_is_made_later(name, flags, error):
+    result = CliRunner().invoke(app, launch(name, "--dry-run", *flags.split()).splitlines())
+    assert result.exit_code == (1 if error else 0), result.output
+    assert (error or "has checked everything but that input") in result.output
+    assert "given more than once" not in result.output
 
 
 @pytest.mark.parametrize("name", ["pretrain_4d", "resume"])

@@ -273,7 +273,7 @@ def test_training_branch_survives_time_limit_and_resubmitted_original_launcher_f
     project.wait_for(copy, lambda state: state == "FAILED")
 
     assert project.show(first)["Restarts"] == "0"
-    assert "stays on that branch" in project.read_log(branch)
+    assert project.read_log(branch).count("continues from the checkpoint of step 4") == 1
     assert "would leave the current branch of the training" in project.read_log(copy)
     assert len(list(run.glob("jobs/train-*"))) == 2
     assert tokenmill.open_run(run).state == "complete"

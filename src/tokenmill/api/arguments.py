@@ -12,6 +12,7 @@ import typing
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypedDict, TypeVar
 
+from tokenmill import storage
 from tokenmill.config import yaml_values
 from tokenmill.config.values import build, check_range, unknown
 from tokenmill.errors import ConfigError, JobError
@@ -32,6 +33,8 @@ Overrides = Mapping[str, Any] | Sequence[str]
 def path_text(path: object, where: str) -> str:
     """Return a path, a URL or a run as a string, with ``~`` and variables expanded as a shell would.
 
+    ``where`` is the argument's name. The result for ``run_dir`` has no ``..``.
+
     Raises:
         ConfigError: ``path`` has another type, or is empty.
         InputError: ``path`` names an unknown user or variable.
@@ -44,7 +47,8 @@ def path_text(path: object, where: str) -> str:
             expected="a non-empty string, a Path or a Run",
             got=f"{path!r:.100}",
         )
-    return expand_local_path(text, where)
+    expanded = expand_local_path(text, where)
+    return storage.resolve_parents(expanded) if where == "run_dir" else expanded
 
 
 def build_overrides(overrides: Overrides | None) -> list[yaml_values.Override]:

@@ -30,6 +30,7 @@ from tokenmill.api.hardware import (
     with_placed_hardware,
     with_run_hardware,
 )
+from tokenmill.api.launcher_commands import CommandStart, is_first_after_requeue, record_start
 from tokenmill.api.model_servers import follow_served_models
 from tokenmill.api.notifications import (
     Notifier,
@@ -87,6 +88,7 @@ from tokenmill.backends.controllers import (
     nodes_can_submit,
     offer_outcome_job,
 )
+from tokenmill.backends.queues import list_waiting_launchers
 from tokenmill.backends.stopping import interruptible
 from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.base import environment
@@ -229,6 +231,8 @@ class RecipeRun:
     check: RunCheck | None = None
     """The findings of ``check_run``, if the caller has needed them earlier. SLURM is then not asked again."""
     output_request: OutputRequest | None = None
+    start: CommandStart | None = None
+    """The command line, for commands that must recognize themselves after a requeue."""
 
 
 def load_run(
@@ -344,7 +348,10 @@ def start_run(
         details=manner.details,
         command=run.command,
         output_request=run.output_request,
-        scope=replace(run.scope, may_restart=manner.use_new_inputs),
+        scope=replace(
+            run.scope, may_restart=manner.use_new_inputs, keeps_cancellations=is_first_after_requeue(run_dir)
+        ),
+        on_start=lambda: record_start(run_dir, run.start, is_detached=detach),
     )
     if not run.is_recorded:
         later_estimates = estimate_later_pretrainings(loaded, manner.hardware, run_dir)
@@ -591,6 +598,8 @@ class DriverArguments:
     planned_seconds: Mapping[str, float] = field(default_factory=dict)
     """Estimated seconds by job name, for the jobs that have an estimate. They are saved with the run."""
     scope: DriverScope = field(default_factory=DriverScope)
+    on_start: Callable[[], None] = lambda: None
+    """Called once the run and its options are saved, before any launch."""
 
 
 def drive_run(
@@ -611,7 +620,7 @@ def drive_run(
         with Notifier(run_dir, telling, work.executor, redactor) as notifier:
             _drive_and_report(work, run_dir, placement, notifier, output)
     except KeyboardInterrupt as interrupt:
-        if ExecutorAdapter(work.executor).has_requeued():
+        if ExecutorAdapter(work.executor).has_requeued() or list_waiting_launchers(run_dir):
             interrupt.add_note("the SLURM job is requeued and continues by itself, so do not resume the run")
             raise
         run = shlex.quote(run_dir)
@@ -639,6 +648,7 @@ def _save_options(
     fabric_settings.record_settings(arguments.recipe, run_dir)
     save_notify_options(run_dir, notifier.options)
     save_planned_seconds(run_dir, arguments.planned_seconds)
+    arguments.on_start()
 
 
 def _drive_and_report(

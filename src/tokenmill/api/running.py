@@ -7,6 +7,7 @@ as a flag of the recipe. Python objects among the arguments are stored in the ru
 
 import contextlib
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Literal, overload
 
 from tokenmill import recipes
@@ -22,6 +23,7 @@ from tokenmill.api.arguments import (
 )
 from tokenmill.api.driving import RunMode, load_run, start_run
 from tokenmill.api.flags import resolve_flags
+from tokenmill.api.launcher_commands import identify_command
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.objects.edits import follow_object_edits
 from tokenmill.api.objects.filters import store_main_filters
@@ -141,7 +143,9 @@ def run(
         called_from_python(where, trust_run=options.get("trust_run", False)),
         open_store(folder, is_plan=mode.smoke_test) as store,
     ):
-        name = path_text(recipe, "recipe")
+        # The arguments may be objects, so a requeued job repeats the call, with the recipe that it had.
+        start = identify_command(folder, [where], path_text(recipe, "recipe"))
+        name = start.recipe
         options = store_keywords(name, options, store)
         overrides = store_overrides(overrides, store)
         all_overrides = _resolve_keywords(
@@ -157,7 +161,7 @@ def run(
         follow_object_edits(
             recipe_run.recipe, folder, keeps_old=mode.keep_old_inputs, uses_new=mode.use_new_inputs
         )
-        smoke_test_plan = start_run(recipe_run, mode, placement, notify_options, output)
+        smoke_test_plan = start_run(replace(recipe_run, start=start), mode, placement, notify_options, output)
     return smoke_test_plan or Run(folder, is_pinned=True)
 
 

@@ -11,6 +11,7 @@ from tokenmill.backends.slurm.commands.accounting import SlurmAccounting
 from tokenmill.backends.slurm.commands.clusters import (
     on_cluster,
 )
+from tokenmill.backends.slurm.commands.launcher_jobs import cancel_launcher_job
 from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import ReachesQueue
@@ -18,6 +19,9 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.executors.waiting.submissions import (
     QueueAnswer,
+    QueuedJob,
+    launchers_of,
+    list_launcher_jobs,
     list_open_submissions,
 )
 from tokenmill.run_folder.ledger import JobFolder
@@ -53,7 +57,25 @@ def queue_of(run_url: str) -> QueueAnswer:
 
     It calls ``squeue`` at most once, and not at all if no job needs it.
     """
-    return queue_access().view_queue(lambda: list_open_submissions(run_url))
+    return queue_access().view_queue(lambda: [*list_open_submissions(run_url), *launchers_of(run_url)])
+
+
+def list_waiting_launchers(run_url: str) -> list[QueuedJob]:
+    """Return the users' own batch jobs that have driven a run, and wait in the queue to continue it."""
+    queue = queue_access().view_queue(lambda: launchers_of(run_url))
+    return [job for job in list_launcher_jobs(queue) if not job.is_running]
+
+
+def cancel_waiting_launchers(run_url: str) -> list[QueuedJob]:
+    """Cancel the jobs of ``list_waiting_launchers``, and return them.
+
+    Raises:
+        SubmissionError: SLURM refuses, as it does for another user's job.
+    """
+    jobs = list_waiting_launchers(run_url)
+    for job in jobs:
+        cancel_launcher_job(job)
+    return jobs
 
 
 def recipe_status(run_url: str) -> list[JobStatus]:

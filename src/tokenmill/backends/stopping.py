@@ -21,6 +21,7 @@ from contextvars import ContextVar
 from types import FrameType
 
 from tokenmill import storage
+from tokenmill.base.environment import variable
 from tokenmill.base.system import is_main_thread
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.launch import Launch
@@ -162,12 +163,16 @@ def saving_on_signals(
 def interruptible(*, keeps_progress: bool = True) -> Iterator[None]:
     """Make SIGINT (Ctrl-C) and SIGTERM (``tokenmill cancel``) raise KeyboardInterrupt in the driver.
 
+    In a SLURM job, so do SIGUSR1 and SIGUSR2, which announce its time limit, unless they have a handler.
     SIGINT stays ignored if it was ignored before. Outside the main thread, no handlers are installed.
     If ``keeps_progress`` is False, the run's folder will be deleted, so no job gets extra time to save.
     """
     signals = [signal.SIGTERM]
     if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
         signals.append(signal.SIGINT)
+    if variable("SLURM_JOB_ID"):
+        notices = (signal.SIGUSR1, signal.SIGUSR2)
+        signals += [number for number in notices if signal.getsignal(number) == signal.SIG_DFL]
     handler = functools.partial(_on_interrupt, [])
     old_handlers = {number: signal.signal(number, handler) for number in signals if is_main_thread()}
     reset_token = _keeps_progress.set(keeps_progress)

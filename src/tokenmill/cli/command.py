@@ -32,6 +32,7 @@ from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argume
 from tokenmill.commit import find_commit
 from tokenmill.config.values import missing_package
 from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.executors.allocation_notice import listen_for_notice
 from tokenmill.executors.control.trust import TRUST_OPTION, trust_scope
 from tokenmill.run_folder.listing.cache import cached_listings
 from tokenmill.run_folder.secrets import Redactor, secret_values
@@ -99,6 +100,10 @@ class TokenmillCommand(TyperCommand):
         """Match the command-line arguments with the command's parameters."""
         return CommandLine(self.full_name, self.get_params(ctx), args)
 
+    def list_repeated(self, ctx: Any, line: CommandLine) -> list[str]:
+        """Return the options that take one value and were given several."""
+        return line.list_repeated()
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Validate the arguments, rewrite aliases to the declared option names, and parse the result."""
         if not ctx.info_name and ctx.parent:  # a group's default command takes its place in the usage line
@@ -115,8 +120,10 @@ class TokenmillCommand(TyperCommand):
             refuse_usage(ctx, problem)
         with filtered_streams(), _exit_on_error(_TrackedOutput(json=line.has("--json"))):
             line.resolve_paths()
-        for name in line.list_repeated():  # only a warning: scripts append options to override earlier ones
-            print_warning(f"warning: {name} is given more than once, and only its last value is used")
+        # A launcher appends its user's flags to its own, so that they override them.
+        if not line.has("--batch-script", "--requeue"):
+            for name in self.list_repeated(ctx, line):
+                print_warning(f"warning: {name} is given more than once, and only its last value is used")
         for note in line.list_notes():
             print_warning(note)
         if sys.argv[1:2] == [self.name]:
@@ -219,6 +226,8 @@ def command(
             names = {item.name for item in fields(option_class)} - own_parameters.keys()
             field_values = {name: values.pop(name) for name in names if name in values}
             values[key] = _TrackedOutput(**field_values) if key == "output" else option_class(**field_values)
+        if getattr(values.get("placement"), "executor", "") == "allocation":
+            listen_for_notice()  # the signal may arrive while the recipe is still loading
         output = values["output"]
         if output.json or output.quiet:
             escape_symbols()

@@ -8,13 +8,17 @@ import time
 from collections.abc import Mapping
 
 from tokenmill.api.placement import PlacementOptions, executor_class, load_placement, make_executor
+from tokenmill.backends.queues import queue_of
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor, Launch, launches_of
+from tokenmill.executors.waiting.submissions import list_launcher_jobs
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.reading import driver_of, folders_of
 
 _MIN_SECONDS = 1.0
 """Minimum time between two polls. A site's ``poll_seconds`` may raise it."""
+_LAUNCHER_SECONDS = 10.0
+"""Time for which a launcher that was found in the queue is assumed to be still there."""
 
 
 def observing_executor(run_dir: str, given: PlacementOptions) -> Executor:
@@ -33,6 +37,7 @@ class Queue:
         self._run_dir = run_dir
         self._executor: Executor | None = None
         self._polled_at = float("-inf")
+        self._launcher_seen_at = float("-inf")
         self._is_live = False
         self._pending: Mapping[str, str] = {}
         placement = load_placement(run_dir, PlacementOptions())
@@ -41,12 +46,18 @@ class Queue:
             self._executor = executor if executor.queues else None
 
     def is_active(self) -> bool:
-        """Return whether the run has a driver or tasks in the queue.
+        """Return whether the run has a driver, or tasks or a launcher in the queue.
 
         A queue that cannot be read counts as having tasks.
         """
         self._poll()
-        return driver_of(self._run_dir) is not None or self._is_live
+        if driver_of(self._run_dir) is not None or self._is_live:
+            return True
+        if time.monotonic() > self._launcher_seen_at + _LAUNCHER_SECONDS and list_launcher_jobs(
+            queue_of(self._run_dir)
+        ):
+            self._launcher_seen_at = time.monotonic()
+        return time.monotonic() <= self._launcher_seen_at + _LAUNCHER_SECONDS
 
     def pending(self) -> Mapping[str, str]:
         """Return each job's pending tasks at the last poll, as a text such as "4 queued (Priority)"."""

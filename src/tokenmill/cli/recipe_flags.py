@@ -16,7 +16,6 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.flags import print_note, resolve_flags
-from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.saved_command import read_recipe_values
 from tokenmill.base.deferred import lazy_pattern
@@ -83,6 +82,8 @@ class SplitLine:
     job_name: TypedFlag | None = None
     typed: tuple[str, ...] = ()
     """All words of the command, as typed."""
+    repeated: list[str] = field(default_factory=list)
+    """The flags whose earlier value a later one has replaced."""
 
     def choose_run_dir(self, recipe: str, run_dir: str | None) -> str:
         """Return the run folder, and print notes on how a shorthand or ``--job-name`` was interpreted."""
@@ -115,7 +116,7 @@ class SplitLine:
     def set_output_file(self, path: str) -> None:
         """Set the file of ``--output``. As for other options, the last value counts."""
         if self.output_file not in ("", path):
-            print_warning("warning: --output is given more than once, and only its last value is used")
+            self.repeated.append("--output")
         self.output_file = path
 
     def take_keep_columns(self) -> None:
@@ -211,7 +212,7 @@ class SplitLine:
         for earlier in [typed for typed in self.flags if find_standard_name(typed.name) == name]:
             self.flags.remove(earlier)
             if earlier.words != flag.words:
-                print_warning(f"warning: --{name} is given more than once, and only its last value is used")
+                self.repeated.append(f"--{name}")
 
     def resolve(
         self, values: yaml_values.Values, placement: PlacementOptions, later: Sequence[str], *, is_plan: bool
@@ -367,6 +368,10 @@ class RecipeCommand(TokenmillCommand):
             _check_recipe_argument(ctx, line)
         _check_output_option(ctx, line)
         return own_line
+
+    def list_repeated(self, ctx: Any, line: CommandLine) -> list[str]:
+        """Return the options and the recipe's flags that take one value and were given several."""
+        return [*ctx.meta["line"].repeated, *line.list_repeated()]
 
     def _split(
         self, ctx: Any, args: list[str], takes_value: dict[str, bool]

@@ -22,6 +22,7 @@ from tokenmill.api.driving import (
     start_run,
 )
 from tokenmill.api.flags import print_flag_values
+from tokenmill.api.launcher_commands import identify_command
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.options import (
     ControllerOption,
@@ -45,6 +46,7 @@ from tokenmill.api.saved_command import read_command
 from tokenmill.api.script_variables import check_resumed_variables
 from tokenmill.cli.command import RunArgument
 from tokenmill.cli.recipe_flags import current_line, recipe_command
+from tokenmill.cli.requeued import load_saved_run
 from tokenmill.cli.run import serve_torchrun_rank, write_documents
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.datatrove.script_end import raise_if_script_unfinished
@@ -54,7 +56,7 @@ from tokenmill.executors.frozen.snapshot import has_other_release
 from tokenmill.executors.references.checkpoint_names import choose_step, open_history, parse_step_name
 from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.recipes.flags.standard import find_standard_name
-from tokenmill.run_folder.output_request import read_output_request
+from tokenmill.run_folder.output_request import OutputRequest, read_output_request
 from tokenmill.storage.names import PICKLES
 
 _LENGTH_OPTIONS = ("steps", "epochs", "train-tokens", "minutes", "hours")
@@ -157,6 +159,8 @@ def resume(
     _refuse_increments(overrides)
     line = current_line()
     line.flags, resumption = select_flags(run_dir, line.flags, from_step)
+    start = identify_command(run_dir, line.typed)
+    is_repeated = start.continues_saved_run  # its changes have taken effect before a requeue
     if overrides:
         # This raises if the run has no saved command.
         read_command(run_dir)
@@ -164,14 +168,14 @@ def resume(
     request = ResumeRequest(
         run_dir=run_dir,
         overrides=overrides,
-        edited=None if recipe_file is None else read_edited_recipe(run_dir, recipe_file),
+        edited=None if recipe_file is None or is_repeated else read_edited_recipe(run_dir, recipe_file),
         resumption=resumption,
         release=release,
         update_code=update_code,
     )
 
     # Turn the recipe flags into overrides, and put those of --set after them.
-    flag_overrides = _resolve_flags(request, run_placement, is_plan=dry_run)
+    flag_overrides = [] if is_repeated else _resolve_flags(request, run_placement, is_plan=dry_run)
     overrides = [*flag_overrides, *overrides]
 
     # A run on SLURM continues under its frozen code.
@@ -186,14 +190,14 @@ def resume(
         if not dry_run:
             serve_torchrun_rank(run_placement, run_dir)
             check_resumed_variables(run_dir, accepts_changes=mode.keep_old_inputs or mode.use_new_inputs)
-        run = load_resumed_run(replace(request, overrides=overrides))
+        if is_repeated:
+            run = replace(
+                load_saved_run(run_dir, run_placement), keeps_code=not update_code, retry_failed=True
+            )
+        else:
+            run = load_resumed_run(replace(request, overrides=overrides))
         is_detached = detach or controller != "process"
-        earlier = read_output_request(run_dir)
-        if earlier and earlier.belongs_to(run_dir) and not (line.output_file or is_detached):
-            line.output_file = earlier.path
-            line.keeps_columns = line.keeps_columns or earlier.keeps_columns
-        line.check_output(run.recipe, run_dir, is_detached=is_detached)
-        run = replace(run, output_request=line.build_output_request())
+        run = replace(run, output_request=_choose_output(run, is_detached=is_detached), start=start)
         if dry_run:
             print_flag_values(flag_overrides, output, run.overrides[-len(overrides) :])
         start_run(run, mode, run_placement, load_notify_options(run_dir, telling), output)
@@ -216,6 +220,17 @@ def _resolve_flags(request: ResumeRequest, placement: PlacementOptions, *, is_pl
         # The command may start again under the run's frozen code, and the flags have left sys.argv.
         sys.argv[2:2] = [word for override in overrides for word in ("--set", override)]
     return overrides
+
+
+def _choose_output(run: RecipeRun, *, is_detached: bool) -> OutputRequest | None:
+    """Check and return the ``--output FILE`` of this command, or else that of the run's earlier command."""
+    line = current_line()
+    earlier = read_output_request(run.run_dir)
+    if earlier and earlier.belongs_to(run.run_dir) and not (line.output_file or is_detached):
+        line.output_file = earlier.path
+        line.keeps_columns = line.keeps_columns or earlier.keeps_columns
+    line.check_output(run.recipe, run.run_dir, is_detached=is_detached)
+    return line.build_output_request()
 
 
 def _write_output(run: RecipeRun, output: Output) -> None:
@@ -244,7 +259,10 @@ def _hand_over_as_typed(run_dir: str, placement: PlacementOptions) -> None:
     This returns if the run does not continue on SLURM.
     """
     if sys.argv[1:2] == ["resume"]:
-        sys.argv[1:] = current_line().typed[1:]
+        # An older release would restart itself without end for a run folder with "..".
+        sys.argv[1:] = [
+            run_dir if storage.resolve_parents(word) == run_dir else word for word in current_line().typed[1:]
+        ]
         use_frozen_code(run_dir, load_placement(run_dir, placement), "resume")
 
 

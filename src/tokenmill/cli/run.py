@@ -9,8 +9,9 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.changes import refuse_other_inputs
-from tokenmill.api.driving import RunMode, load_run, start_run
+from tokenmill.api.driving import RecipeRun, RunMode, load_run, start_run
 from tokenmill.api.flags import print_flag_values, print_note
+from tokenmill.api.launcher_commands import identify_command
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, SetOption
 from tokenmill.api.placement import PlacementOptions
@@ -18,6 +19,7 @@ from tokenmill.backends.processes import ProcessesExecutor, importing_torch_ahea
 from tokenmill.backends.torchrun import serve_if_rank
 from tokenmill.cli.command import RecipeArgument, RunOption, SweepOption
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
+from tokenmill.cli.requeued import load_saved_run
 from tokenmill.config.yaml_values import load_yaml, parse_overrides
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes.flags.allocation import has_filled_ranks
@@ -59,26 +61,22 @@ def run(
     """
     if manner.after and _postpone(recipe, run_dir, overrides, manner, placement, output):
         return
+    line = current_line()
+    folder = line.choose_run_dir(recipe, run_dir)
+    start = identify_command(folder, line.typed, recipe)
     runs_here = placement.executor_name == ProcessesExecutor.name and not manner.dry_run
     # Importing torch is slow, so it starts in the background while the run is planned.
-    imports_torch_early = runs_here and _reads_input_checkpoint(recipe)
+    imports_torch_early = runs_here and _reads_input_checkpoint(start.recipe)
     with importing_torch_ahead() if imports_torch_early else nullcontext():
-        set_overrides = [*parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
-        flag_overrides = read_flag_overrides(recipe, placement, set_overrides, is_plan=manner.dry_run)
-        overrides = [*flag_overrides, *set_overrides]
-        line = current_line()
-        folder = line.choose_run_dir(recipe, run_dir)
         if not manner.dry_run:
             serve_torchrun_rank(placement, folder)
-        recipe_run = load_run(
-            recipe,
-            folder,
-            overrides,
-            manner,
-            output,
-            is_filled=has_filled_ranks(line.flags),
-            placement=placement,
-        )
+        recipe_run: RecipeRun | None
+        if start.continues_saved_run:
+            recipe_run = load_saved_run(folder, placement)
+        else:
+            recipe_run = _load_typed_run(start.recipe, folder, overrides, manner, placement, output)
+        if recipe_run is None:
+            return
         # Without --run-dir the folder is chosen automatically, and may hold an earlier run.
         if run_dir is None:
             already_exists = is_run(folder)
@@ -89,12 +87,48 @@ def run(
         line.check_output(
             recipe_run.recipe, folder, is_detached=manner.detach or manner.controller != "process"
         )
-        if manner.dry_run:
-            print_flag_values(flag_overrides, output, recipe_run.overrides)
-        recipe_run = replace(recipe_run, output_request=line.build_output_request())
+        recipe_run = replace(recipe_run, output_request=line.build_output_request(), start=start)
         start_run(recipe_run, manner, placement, telling, output)
     if line.output_file and not manner.dry_run:
         write_documents(folder, line.output_file, output, keeps_columns=line.keeps_columns)
+
+
+def _load_typed_run(
+    recipe: str,
+    folder: str,
+    overrides: list[str] | None,
+    manner: RunOptions,
+    placement: PlacementOptions,
+    output: Output,
+) -> RecipeRun | None:
+    """Load a recipe with the command's flags.
+
+    Returns None after showing the dry run of a command whose input an earlier job has yet to make.
+    """
+    set_overrides = [*parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
+    flag_overrides = read_flag_overrides(recipe, placement, set_overrides, is_plan=manner.dry_run)
+    all_overrides = [*flag_overrides, *set_overrides]
+    later = None
+    if manner.dry_run and not manner.smoke_test and (placement.batch_script or manner.after):
+        from tokenmill.cli.later_inputs import LaterInputs  # deferred: it imports the benchmarks
+
+        later = LaterInputs(recipe, all_overrides, folder, manner.after or ())
+    if later and later.missing:
+        later.show_dry_run(placement, manner.hardware, output)
+        return None
+    is_filled = has_filled_ranks(current_line().flags)
+    try:
+        loaded = load_run(
+            recipe, folder, all_overrides, manner, output, is_filled=is_filled, placement=placement
+        )
+    except InputError:
+        if not (later and later.unfinished):
+            raise
+        later.show_dry_run(placement, manner.hardware, output)
+        return None
+    if manner.dry_run:
+        print_flag_values(flag_overrides, output, loaded.overrides)
+    return loaded
 
 
 def _postpone(
@@ -109,7 +143,7 @@ def _postpone(
     from tokenmill.cli.after import postpone_command  # deferred: it imports the SLURM back end
 
     if manner.dry_run:
-        print_note("--after has no effect on a dry run, which reads the inputs as they are now")
+        print_note("a dry run does not wait for --after, and reads the inputs as they are now")
         return False
     line = current_line()
     if line.output_file or not (manner.detach or manner.controller != "process"):

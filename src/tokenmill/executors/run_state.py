@@ -15,7 +15,7 @@ from tokenmill.executors.documents.stalls import read_stall
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.waiting.dependency import RunDependency, read_open_dependency
 from tokenmill.executors.waiting.episodes import WaitEpisode
-from tokenmill.executors.waiting.submissions import QueueAnswer, submission_of
+from tokenmill.executors.waiting.submissions import QueueAnswer, list_launcher_jobs, submission_of
 from tokenmill.run_folder.evidence.last_failure import describe_last_failure
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
@@ -103,7 +103,7 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
         shard 7 has used up its retries                         failed, even while other shards run
         the newest launch runs, and has leased shards 4 and 5   running
         that launch has ended, and no driver runs               stopped
-        the same, but a controller is queued                    planned, since the controller continues it
+        the same, but a controller or a launcher is queued      planned, since that job continues it
         that launch is still queued                             planned
 
     Until its shards are listed, the job is ``waiting`` instead of ``planned``.
@@ -136,7 +136,7 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
             message = str(progress.get("text", ""))
     elif activity.kind == "ended" and not driven:
         if queue is not None and queue.has_controller():
-            message = _join_messages("a queued controller will continue it", _read_refusal(folder))
+            message = _join_messages(describe_next_driver(queue), _read_refusal(folder))
         else:
             state = "stopped"
             message = _stopped_message(folder, launch, message)
@@ -168,6 +168,15 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
         is_stalled=progress.get("is_stalled", False),
         activity=activity.kind if has_queue else "",
     )
+
+
+def describe_next_driver(queue: QueueAnswer) -> str:
+    """Say which job will continue a run that has no driver. Return "" if the queue has no such job."""
+    for job in list_launcher_jobs(queue):
+        reason = job.reason if job.state == "PENDING" else job.state
+        state = "has started again" if job.is_running else f"is queued at SLURM ({reason})"
+        return f"the batch job {job.job_id} {state}, and will continue it"
+    return "a queued controller will continue it" if queue.has_controller() else ""
 
 
 def _join_messages(*messages: str) -> str:

@@ -6,6 +6,7 @@ cancel their jobs, which only works for the jobs' owner, and a driver on this ma
 """
 
 import contextlib
+import logging
 import os
 import shlex
 import signal
@@ -13,7 +14,7 @@ import time
 from collections.abc import Sequence
 
 from tokenmill import storage
-from tokenmill.backends.queues import on_route, queue_access
+from tokenmill.backends.queues import cancel_waiting_launchers, on_route, queue_access
 from tokenmill.config.values import unknown
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.activity import activity_of
@@ -44,6 +45,7 @@ _WAIT_SECONDS = 30.0
 _POLL_SECONDS = 0.1
 _QUEUE_POLL_SECONDS = 1.0
 _MAX_SHOWN = 5
+_log = logging.getLogger(__name__)
 
 
 def cancel_shard(run_url: str, target: str) -> str:
@@ -101,7 +103,11 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
     if executor is not None:
         _cancel_launches(run_url, executor, cancelled_folders)
     cancellation.stop()
+    if is_whole_run:
+        _cancel_launchers(run_url)
     cancellation.wait()
+    if is_whole_run:
+        _cancel_launchers(run_url)  # the driver may have requeued its job before it found the cancellation
     # No driver closes the launches of replaced jobs. Left open, every later cancellation would have to ask
     # their scheduler.
     for folder in replaced_folders:
@@ -120,6 +126,28 @@ def end_tasks(run_url: str, executor: Executor | None = None) -> None:
     cancellation = _Cancellation(run_url, folders, queue_access(executor), is_whole_run=True)
     cancellation.stop()
     cancellation.wait()
+    _cancel_launchers(run_url)
+
+
+def _cancel_launchers(run_url: str) -> None:
+    """Cancel the users' own batch jobs that wait in the queue to continue a run.
+
+    A running batch job is left alone, since its script may have other work. If it reaches the run's command
+    after a requeue, that command keeps the cancellation.
+    """
+    try:
+        jobs = cancel_waiting_launchers(run_url)
+    except SubmissionError as error:
+        raise JobError(
+            "the run is cancelled, but its batch job is still in the queue, and will fail when it starts",
+            where=run_url,
+            got=f"{error.what}: {error.got}",
+            fix=f"its owner can remove it with tokenmill cancel {shlex.quote(run_url)}",
+        ) from error
+    for job in jobs:
+        _log.warning(
+            "the batch job %s (%s) was waiting to continue the run, and is cancelled", job.job_id, job.name
+        )
 
 
 def _find_replaced(run_url: str, job: str | None) -> list[JobFolder]:

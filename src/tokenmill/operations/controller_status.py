@@ -1,13 +1,14 @@
 """Find the controller of a detached run in SLURM's queue, for ``tokenmill status``.
 
 A *controller* is a driver that runs as a SLURM job, a *gate* is a short controller that waits for the run's
-queued jobs, and a *standby* is a queued job that takes over if the controller is killed.
+queued jobs, and a *standby* is a queued job that takes over if the controller is killed. A *launcher* is a
+user's own batch job, which takes the place of a controller.
 """
 
 from dataclasses import dataclass
 from typing import Literal
 
-from tokenmill.executors.waiting.submissions import QueueAnswer
+from tokenmill.executors.waiting.submissions import QueueAnswer, list_launcher_jobs
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,7 +22,7 @@ class ControllerStatus:
     does not show them.
     """
     kind: str = ""
-    """The kind of the controller's submission, such as ``job`` or ``gate``."""
+    """The kind of the controller's submission, such as ``job`` or ``gate``, or else ``launcher``."""
     job_id: str = ""
     reason: str = ""
     """SLURM's reason why a queued controller is waiting."""
@@ -31,6 +32,11 @@ class ControllerStatus:
 
 def find_controller(queue: QueueAnswer) -> ControllerStatus | None:
     """Return a run's controller from the result of ``queue_of``, or None if the run never had one."""
+    for job in list_launcher_jobs(queue):
+        if job.is_running:
+            return ControllerStatus(state="running", kind="launcher", job_id=job.job_id)
+        reason = job.reason if job.state == "PENDING" else job.state
+        return ControllerStatus(state="queued", kind="launcher", job_id=job.job_id, reason=reason)
     controllers = [submission for submission in queue.submissions.values() if submission.is_controller]
     if not controllers:
         return None
@@ -74,5 +80,7 @@ def controller_label(controller: ControllerStatus) -> str:
     else:
         state = f"is queued ({controller.reason})"
         no_standby = "it queues a standby when it starts"
+    if controller.kind == "launcher":
+        return f"the batch job {controller.job_id} {state}"
     standby = f"standby {controller.standby_job_id} is waiting" if controller.standby_job_id else no_standby
     return f"SLURM job {controller.job_id}{gate} {state}; {standby}"

@@ -21,7 +21,8 @@ from tokenmill.backends.queues import queue_of
 from tokenmill.executors.activity import running_seconds
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor, launches_of
-from tokenmill.executors.run_state import JobStatus, job_status, read_progress
+from tokenmill.executors.run_state import JobStatus, describe_next_driver, job_status, read_progress
+from tokenmill.executors.waiting.submissions import QueueAnswer, list_launcher_jobs
 from tokenmill.operations.lost_documents import find_loss
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.marks import released_ports
@@ -167,9 +168,14 @@ class _Facts:
         return {launch.token for launch in self.launches[-1:]} if self.is_driven else set()
 
     @cached_property
+    def queue(self) -> QueueAnswer:
+        """The run's jobs in SLURM's queue."""
+        return queue_of(self.run_url)
+
+    @cached_property
     def status(self) -> JobStatus:
         """The job as ``tokenmill status`` shows it."""
-        return job_status(self.folder, driven=self.is_driven, queue=queue_of(self.run_url))
+        return job_status(self.folder, driven=self.is_driven, queue=self.queue)
 
     @cached_property
     def attempts(self) -> list[AttemptRecord]:
@@ -409,6 +415,14 @@ def _wait_reasons(facts: _Facts) -> list[str]:
         return [f"launch {', '.join(sorted(facts.live))} is working through the job's shards"]
     if facts.is_driven:
         return ["the driver has not launched it yet: it is waiting for a free slot, or for its next poll"]
+    return _explain_missing_driver(facts)
+
+
+def _explain_missing_driver(facts: _Facts) -> list[str]:
+    """Say which queued job will continue a run that has no driver, or else how to resume the run."""
+    if launchers := list_launcher_jobs(facts.queue):
+        reasons = [reason_in_words(job.reason) for job in launchers if job.state == "PENDING"]
+        return [describe_next_driver(facts.queue), *reasons]
     is_continued_by_controller = facts.status.activity == "ended" and facts.status.state != "stopped"
     advice_to_resume = f"nothing is working on the run; continue with {facts.resume}"
     return [facts.status.message if is_continued_by_controller else advice_to_resume]

@@ -66,7 +66,7 @@ def fetch_named_benchmarks(draft: RecipeDraft) -> RecipeDraft:
         names = [text for text in paths_of(value) if readers and is_bare_name(text)]
         if not names:
             continue
-        _check_names(names, key, draft.place)
+        check_names(names, key, draft.place)
         benchmarks = benchmarks_of(names)
         for reader in readers:
             job, options = _with_suite(draft, reader, names)
@@ -79,7 +79,7 @@ def fetch_named_benchmarks(draft: RecipeDraft) -> RecipeDraft:
     return draft
 
 
-def _check_names(names: Sequence[str], key: str, place: Place) -> None:
+def check_names(names: Sequence[str], key: str, place: Place) -> None:
     """Raise InputError unless each name is a suite or benchmark whose files tokenmill can fetch."""
     where = str(place.at("inputs", key))
     known = sorted({*SUITES, *BENCHMARKS})

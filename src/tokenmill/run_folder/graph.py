@@ -508,14 +508,13 @@ def _describe_places(recipe: Recipe, run_url: str, previous_run: Mapping[str, An
 def _describe_contents(recipe: Recipe, previous_run: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of run.json that let the next command detect edited inputs."""
     if recipe.contents is None:
-        keys = ("first_contents", "earlier_contents", "file_stamps", "slurm_job", "slurm_job_name")
+        keys = ("first_contents", "earlier_contents", "file_stamps", "slurm_job")
         return {key: previous_run.get(key) for key in keys}
     return {
         "first_contents": recipe.contents.first,
         "earlier_contents": recipe.contents.earlier,
         "file_stamps": recipe.contents.stamps,
         "slurm_job": recipe.contents.slurm_job,
-        "slurm_job_name": recipe.contents.slurm_job_name,
     }
 
 

@@ -86,6 +86,7 @@ __all__ = [
     "read_text",
     "remove",
     "requests",
+    "resolve_parents",
     "s3_of",
     "setting",
     "sha256_of",
@@ -148,6 +149,19 @@ def _path_of(url: str) -> str:
 def absolute(url: str) -> str:
     """Return the absolute form of a local path. Other URLs only lose their trailing slashes."""
     return str(local_path(url).absolute()) if is_local(url) else url.rstrip("/")
+
+
+def resolve_parents(url: str) -> str:
+    """Return a local path without ``..``, as the kernel would resolve it. Other paths are left as they are.
+
+    Python shortens ``link/..`` as text in places such as ``sys.path``, which gives another folder. Links
+    after the last ``..`` are kept, since their targets may have other names on other nodes.
+    """
+    parts = local_path(url).parts if is_local(url) else ()
+    if ".." not in parts:
+        return url
+    end = len(parts) - parts[::-1].index("..")
+    return os.path.join(os.path.realpath(Path(*parts[:end])), *parts[end:])
 
 
 def join(base: str, *parts: str) -> str:

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 from made_up_allocation import MadeUpAllocation
-from resumed_runs import tokenmill, write_inputs, write_recipe
+from resumed_runs import tokenmill, watching_steps, write_inputs, write_recipe
+
+from tokenmill.run_folder.reading import folders_of
 
 pytestmark = pytest.mark.not_quick
 
@@ -84,6 +86,40 @@ def test_requeued_resume_from_step_does_not_rewind_a_second_time(monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "9")  # a new submission may change the branch
     monkeypatch.delenv("SLURM_RESTART_COUNT")
     assert "checkpoint of step 5" in tokenmill(f"resume run --lr 0.001 {LAUNCHER}")
+
+
+@pytest.mark.parametrize("change", ["edited", pytest.param("deleted", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("has_later_command", [pytest.param(True, marks=pytest.mark.slow), False])
+def test_requeued_job_does_not_read_an_edited_recipe(monkeypatch, change, has_later_command):
+    first = f"{build_command()} --stop-at-step 2"
+    commands = [first, "resume run --stop-at-step 4"] if has_later_command else [first]
+    for command in commands:
+        tokenmill(command)
+    begun = folders_of("run")["train"].url
+    recipe = Path("pretraining.yaml")
+    recipe.write_text(recipe.read_text().replace("0.01", "0.02"))
+    if change == "deleted":
+        recipe.unlink()
+
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    with watching_steps() as steps:
+        for command in commands:
+            tokenmill(command)
+    assert steps == []
+    assert folders_of("run")["train"].url == begun
+
+
+@pytest.mark.slow
+def test_requeued_job_continues_the_branch_that_another_job_has_made_meanwhile(monkeypatch):
+    command = f"{build_command()} --requeue"
+    tokenmill(command)
+    monkeypatch.setenv("SLURM_JOB_ID", "8")
+    tokenmill("resume run --from-step 2 --lr 0.001")
+    branch = folders_of("run")["train"].url
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    tokenmill(command)
+    assert folders_of("run")["train"].url == branch
 
 
 SIZES = {

@@ -1,5 +1,6 @@
 """--requeue in a simulated allocation. tests/slurm/test_sbatch_launchers.py uses a real SLURM."""
 
+import signal
 import tempfile
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +15,7 @@ from tokenmill.api.placement import PlacementOptions, load_placement, make_execu
 from tokenmill.backends.slurm.allocation import progress, requeue, steps
 from tokenmill.backends.slurm.allocation.executor import AllocationExecutor
 from tokenmill.errors import ConfigError, JobError, SubmissionError
+from tokenmill.executors import allocation_notice
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.launch import Launch, new_token
 from tokenmill.executors.sites.site import Site
@@ -88,6 +90,25 @@ def test_job_with_progress_is_requeued_at_the_time_limit_only_with_the_requeue_f
     finish_shards(monkeypatch, 0)
     command.reach_time_limit()
     assert slurm.requeued == (["7"] if requeues else [])
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2])
+def test_signal_of_the_batch_script_ends_the_allocation_and_requeues_the_job(
+    slurm, tmp_path, monkeypatch, number
+):
+    monkeypatch.setattr(allocation_notice, "_received", [])
+    old_handler = signal.signal(number, signal.SIG_DFL)
+    try:
+        command = Command(tmp_path / "run").start()
+        assert callable(signal.getsignal(number))  # or the signal would kill this process
+        signal.raise_signal(number)
+    finally:
+        signal.signal(number, old_handler)
+    finish_shards(monkeypatch, 0)
+    command.executor.cancel([command.launch])
+    with pytest.raises(JobError, match="the allocation ends"):
+        command.executor.fit(command.launch)
+    assert slurm.requeued == ["7"]
 
 
 def test_shards_finished_in_an_earlier_allocation_do_not_justify_a_requeue(slurm, tmp_path, monkeypatch):

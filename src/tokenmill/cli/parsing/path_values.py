@@ -7,6 +7,7 @@ import os
 import re
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.run_folder.files.paths import is_run
 
@@ -44,6 +45,8 @@ def resolve_value(parameter: Any, text: str, *, finds_runs: bool = True) -> str:
         return text
 
     path = expand_local_path(text.removeprefix(label), where)
+    if parameter.name == "run_dir" or "--run-dir" in parameter.opts:
+        path = storage.resolve_parents(path)
     takes_run = (parameter.name in _RUN_ARGUMENTS) if is_argument else (metavar == "RUN")
     return label + (find_run(path) if takes_run and finds_runs else path)
 

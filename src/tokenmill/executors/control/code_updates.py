@@ -249,7 +249,8 @@ def restart_frozen(run_url: str, command: str, options: Sequence[str] = ()) -> N
     path = snapshot_path(run_url, frozen)
     if frozen is None or sys.argv[1:2] != [command]:
         return
-    if path == active_snapshot() or not os.path.exists(path):
+    # Compare the files, not their paths. A process that missed its own snapshot would restart without end.
+    if not os.path.exists(path) or os.path.realpath(path) == os.path.realpath(active_snapshot()):
         return
 
     # The driver itself reports changed source files, so warn here only about another installed tokenmill.

@@ -129,15 +129,7 @@ def run_recipe(
         restart_mismatched_jobs(nodes, has_consent=scope.may_restart)
         warn_of_replaced_versions(nodes)
         discard_logs_of_deleted_run(run_url)
-        prepare_run(
-            recipe,
-            run_url,
-            nodes,
-            retry_failed=retry_failed,
-            is_successor=is_successor,
-            kept=kept,
-            protects_inputs=scope.protects_inputs,
-        )
+        prepare_run(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=is_successor, scope=scope)
         # 4. Choose the code that tasks will import, and note it in the run that step 3 has recorded.
         prepare_code(run_url, nodes, executor, is_successor=is_successor, kept=kept.values())
         # 5. Point the links in latest/ at the complete jobs. Step 3 may have given a job another folder.

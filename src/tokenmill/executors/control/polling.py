@@ -61,6 +61,8 @@ class DriverScope:
     """Whether to record in other runs that this run reads them, so that they keep those results."""
     may_restart: bool = False
     """Whether the user has agreed that jobs start again if their stored work does not fit new work."""
+    keeps_cancellations: bool = False
+    """Whether cancelled jobs stay cancelled, because SLURM and not a user is repeating the command."""
     is_unusable: Callable[[JobStatus], bool] = lambda status: False
     """Returns whether the result of a complete job is so wrong that no other job may read it."""
 

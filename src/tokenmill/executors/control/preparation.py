@@ -5,9 +5,10 @@ run without the user, usually as a cluster job. It skips the steps that follow f
 lifting a cancellation.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from tokenmill import storage
+from tokenmill.executors.control.polling import DriverScope
 from tokenmill.executors.waiting.episodes import forget_refusals
 from tokenmill.run_folder.changes import is_outdated
 from tokenmill.run_folder.files.paths import is_job, locate_job_folder, split_job_url
@@ -31,10 +32,11 @@ def prepare_run(
     *,
     retry_failed: bool,
     is_successor: bool,
-    kept: Collection[str] = (),
-    protects_inputs: bool = True,
+    scope: DriverScope | None = None,
 ) -> None:
     """Record the run, and clear the cancellations and failures that no longer apply."""
+    scope = scope or DriverScope()
+
     # 1. Find the jobs that deserve another try. This reads the records that step 2 overwrites.
     changed = {name for name, node in nodes.items() if _may_now_succeed(node)}
     # A trainer fails together with its sampler job, so a new sampler gives the trainer another try.
@@ -47,10 +49,10 @@ def prepare_run(
     # 2. Record the run. Its choices come first: without them, an interrupted new run would not know which
     # defaults it started with.
     record_choices(run_url, recipe.choices)
-    write_run(recipe, run_url, nodes, kept)
+    write_run(recipe, run_url, nodes, scope.kept_jobs)
 
     # 3. Protect the inputs in other runs from deletion. A repetition leaves the original run unchanged.
-    if protects_inputs and not is_successor and not find_original(run_url):
+    if scope.protects_inputs and not is_successor and not find_original(run_url):
         register_reader(run_url, [*list_input_urls(recipe), *_list_earlier_inputs(recipe, run_url)])
         hold_for_jobs(JobFolder(node.folder.url) for node in nodes.values())
 
@@ -71,8 +73,10 @@ def prepare_run(
     for name, node in nodes.items():
         if not is_successor:
             # A job that has reached its --stop-at-step stays cancelled, so that it needs no allocation.
-            has_reached_stop_step = 0 < node.job.stop_at_step <= node.folder.read_stopped_step()
-            if not has_reached_stop_step:
+            stopped_step = node.folder.read_stopped_step()
+            has_reached_stop_step = 0 < node.job.stop_at_step <= stopped_step
+            keeps_cancellation = scope.keeps_cancellations and not stopped_step
+            if not (has_reached_stop_step or keeps_cancellation):
                 storage.remove(node.folder.at("cancelled.json"))
             node.folder.reset_idle_launches()
         has_changed = name in changed or name in trainers_with_new_sampler

@@ -171,7 +171,6 @@ class _Comparison:
             repaired=frozenset(self._repaired),
             stamps=self._models.stamps,
             slurm_job=_name_slurm_start(),
-            slurm_job_name=variable("SLURM_JOB_NAME"),
             warnings=tuple(self._warnings),
         )
         return replace(self._recipe, contents=contents)

@@ -6,5 +6,6 @@ reasons      maps SLURM's reasons and refusals to a cause, with advice for the u
 episodes     records each job's current wait in the run folder, and sends one alert for it
 losses       alerts for workers that were killed or lost their node
 dependency   the ``--dependency`` of a run
+launchers    the users' own batch jobs that have started a run
 followers    the SLURM jobs of ``--after``, which start a run later
 """

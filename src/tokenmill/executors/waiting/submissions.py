@@ -1,8 +1,8 @@
 """Read the submissions that a run folder records, and define a queue's answer about them.
 
-A submission is a launch of a job's tasks, or a controller (a driver that runs as a cluster job). Each has a
-random token, under which SLURM lists it. Commands such as ``tokenmill status`` and ``tokenmill cancel`` use
-these records to find a run's jobs in the queue.
+A submission is a launch of a job's tasks, a controller (a driver that runs as a cluster job), or a launcher
+(a user's own batch job that drives the run). Each has a token, under which the queue lists it. Commands
+such as ``tokenmill status`` and ``tokenmill cancel`` use these records to find a run's jobs in the queue.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from tokenmill import storage
+from tokenmill.executors.waiting.launchers import Launcher, list_launchers
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
@@ -25,7 +26,7 @@ _ABANDONED = "abandoned.json"
 
 @dataclass(frozen=True, kw_only=True)
 class Submission:
-    """A launch or a controller that was submitted to SLURM."""
+    """A launch, a controller or a launcher that was submitted to SLURM."""
 
     token: str
     owner: str
@@ -44,6 +45,8 @@ class Submission:
     """
     route: str = ""
     """The cluster to name in queries (the site's ``cluster``), or "" for the local cluster."""
+    launcher: Launcher | None = None
+    """The record of a user's own batch job, if the submission is one."""
 
     def __str__(self) -> str:
         on_cluster = f" on cluster {self.cluster}" if self.cluster else ""
@@ -92,7 +95,7 @@ class QueueAnswer(Protocol):
         """
 
     def has_controller(self) -> bool:
-        """Whether a controller of the run is queued, which will continue it."""
+        """Whether a controller or a launcher of the run is queued, which will continue it."""
 
 
 def _build_submission(token: str, intent: Mapping[str, Any], url: str, *, is_controller: bool) -> Submission:
@@ -145,6 +148,28 @@ def _read_controller_folder(run_url: str) -> list[Submission]:
         for token, url in urls.items()
         if storage.exists(url)
     ]
+
+
+def launchers_of(run_url: str) -> list[Submission]:
+    """Return the users' own batch jobs that have driven a run. A complete run has no use for them."""
+    launchers = list_launchers(run_url)
+    if not launchers or all(has_manifest(folder.url) for folder in folders_of(run_url).values()):
+        return []
+    return [
+        Submission(
+            token=f"{launcher.job_id} {launcher.run_path}",  # one job may drive several runs
+            owner=owner,
+            cluster=launcher.cluster,
+            launcher=launcher,
+        )
+        for launcher, owner in launchers
+    ]
+
+
+def list_launcher_jobs(queue: QueueAnswer) -> list[QueuedJob]:
+    """Return the queued and running jobs of a run's launchers, without those that are ending for good."""
+    tokens = [token for token, submission in queue.submissions.items() if submission.launcher]
+    return [job for token in tokens for job in (queue.listed or {}).get(token, ()) if not job.is_ending]
 
 
 def list_open_submissions(run_url: str, skipped: Collection[str] = ()) -> list[Submission]:

@@ -456,8 +456,6 @@ class InputContents:
     """The cached digests of large model files, so that the next command need not hash them again."""
     slurm_job: str = ""
     """The id and the restart count of the SLURM job in which the command runs, if any."""
-    slurm_job_name: str = ""
-    """The name of that SLURM job, which distinguishes it from a later job with the same id."""
     warnings: tuple[str, ...] = ()
     """A sentence for each edited input whose earlier work is kept."""
 

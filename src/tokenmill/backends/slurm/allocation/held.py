@@ -19,6 +19,7 @@ from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.backends.slurm.supervisor.allocation import find_node_faults
 from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError
+from tokenmill.executors.allocation_notice import has_notice, listen_for_notice
 from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.files.events import warn_once
@@ -72,6 +73,7 @@ class HeldAllocation:
         self.job_id = variable("SLURM_JOB_ID")
         if not self.job_id or variable("SLURM_HET_SIZE"):
             raise _no_allocation("a heterogeneous job" if self.job_id else "SLURM_JOB_ID is not set")
+        listen_for_notice()
         # One task of a job array has the same id as the whole array, which scontrol takes to mean all tasks.
         # So use the form ARRAY_TASK.
         array_id = variable("SLURM_ARRAY_JOB_ID")
@@ -121,7 +123,7 @@ class HeldAllocation:
     @property
     def is_ending(self) -> bool:
         """Whether tasks should save and stop, because the time limit is near or no node is left."""
-        return self.seconds_left <= self.notice_seconds or not self.nodes
+        return self.seconds_left <= self.notice_seconds or has_notice() or not self.nodes
 
     def gres_flags(self, nodes: Sequence[str], *, has_gpus: bool) -> list[str]:
         """Return the srun flags that give a step either all of the job's GPUs on ``nodes``, or none.

@@ -24,6 +24,7 @@ from pathlib import Path
 from tokenmill.backends.slurm.allocation.held import HeldAllocation
 from tokenmill.backends.slurm.allocation.progress import AllocationProgress
 from tokenmill.backends.slurm.commands.client import ANSWER_SECONDS, read_config, run_client
+from tokenmill.backends.slurm.commands.launcher_jobs import parse_job_fields
 from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.run_folder.files.events import warn_once
@@ -84,10 +85,7 @@ class Requeuer:
 
     def _read_job(self) -> dict[str, str]:
         """Return the ``Key=Value`` fields of ``scontrol show job``."""
-        answer = run_client(["scontrol", "show", "job", self._held.task_id])
-        # Keep the first value of each key: the job's comment or command, printed later, may contain Key=Value
-        # too.
-        return dict(reversed(re.findall(r"(?<!\S)(\w+)=(\S*)", answer)))
+        return parse_job_fields(run_client(["scontrol", "show", "job", self._held.task_id]))
 
     def warn_of_settings(self) -> None:
         """Warn if the SLURM job's options forbid a requeue."""

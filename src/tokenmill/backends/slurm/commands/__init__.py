@@ -5,6 +5,7 @@
 - ``headers`` reads the flags of a script. ``history`` knows whether SLURM has accepted them before.
 - ``queue_view`` holds one answer of squeue, ``states`` interprets it, and ``queued`` changes pending jobs.
 - ``queue_access`` gives commands without an executor access to the queue.
+- ``launcher_jobs`` finds a user's own batch job that drives a run.
 - ``unattended`` polls the queue for a run that has no driver.
 - ``accounting`` queries slurmdbd for a run's bill. ``forgotten_jobs`` asks it how an awaited job has ended.
 - ``outcome`` is the job behind a detached run, for which a user's own job can wait.

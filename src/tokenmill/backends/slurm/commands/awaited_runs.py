@@ -12,22 +12,15 @@ be requeued.
 import math
 import re
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
-from tokenmill import storage
-from tokenmill.backends.slurm.commands.client import run_client
 from tokenmill.backends.slurm.commands.clusters import current_cluster
 from tokenmill.backends.slurm.commands.queue_view import QueueView
-from tokenmill.errors import SubmissionError
 from tokenmill.executors.waiting.dependency import read_open_dependency
 from tokenmill.executors.waiting.followers import read_followers
-from tokenmill.executors.waiting.submissions import controllers_of, list_open_submissions
-from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
-from tokenmill.run_folder.reading import driver_of, excused_jobs, folders_of, read_run
-
-_WAITING_STATES = {"PENDING", "COMPLETING", "REQUEUED", "REQUEUE_HOLD", "SPECIAL_EXIT"}
-"""States of a job between two starts. A job that ends permanently also passes through COMPLETING."""
-_STARTED_STATES = {"CONFIGURING", "RUNNING", "SUSPENDED", "SIGNALING", "RESIZING"}
+from tokenmill.executors.waiting.submissions import controllers_of, launchers_of, list_open_submissions
+from tokenmill.run_folder.files.paths import has_manifest, is_run
+from tokenmill.run_folder.reading import driver_of, excused_jobs, folders_of
 
 
 @dataclass(frozen=True)
@@ -56,17 +49,17 @@ def poll_run(run_url: str, typed_at: float | None = None) -> AwaitedRun:
         return state_by_followers
     if not is_run(run_url):
         return AwaitedRun("stopped")
-    record = read_run(run_url)
     # Check the driver, then the queue, then the manifests. A driver submits jobs before it exits, and a job
     # writes its manifest before it leaves the queue, so this order misses no transition.
     has_driver = driver_of(run_url) is not None
-    queue = QueueView(lambda: list_open_submissions(run_url), timeout_seconds=None)
+    queue = QueueView(lambda: [*list_open_submissions(run_url), *launchers_of(run_url)], timeout_seconds=None)
     is_queue_unknown = bool(queue.submissions) and queue.listed is None
     is_queued = False
     job_ids = set()
     for token, submission in queue.submissions.items():
         jobs = (queue.listed or {}).get(token, [])
-        if jobs or not queue.is_visible(submission):
+        # A launcher that cannot be seen may have ended long ago, and no cancellation closes its record.
+        if jobs or not (submission.launcher or queue.is_visible(submission)):
             is_queued = True
         if submission.route == current_cluster():
             job_ids |= {re.split(r"\D", job.job_id)[0] for job in jobs}  # an array is listed as 4_[0-9]
@@ -76,11 +69,6 @@ def poll_run(run_url: str, typed_at: float | None = None) -> AwaitedRun:
         return AwaitedRun("complete")
     # A controller may have submitted its successor and ended between our listing and SLURM's answer.
     has_successor = any(controller.token not in queue.submissions for controller in controllers_of(run_url))
-    try:
-        job_ids.update(_find_launcher(run_url, record, has_driver=has_driver))
-    except SubmissionError as error:
-        if error.tag == "no_answer":  # otherwise, SLURM has forgotten the job
-            is_queue_unknown = True
     if has_driver or is_queue_unknown or is_queued or has_successor or job_ids:
         return AwaitedRun("active", tuple(sorted(job_ids, key=int)))
     return AwaitedRun("stopped")
@@ -107,44 +95,6 @@ def _poll_followers(run_url: str, typed_at: float) -> AwaitedRun | None:
     ):
         return AwaitedRun("active")
     return None
-
-
-def _find_launcher(run_url: str, record: dict[str, Any], *, has_driver: bool) -> list[str]:
-    """Return a list with the id of the user's batch job that drives the run, or an empty list.
-
-    A job that is waiting to be restarted counts too.
-
-    Args:
-        run_url: the folder of the run.
-        record: the run's run.json. It must be read before the driver is checked, since a restarted
-            launcher rewrites it.
-        has_driver: whether a driver is working on the run.
-
-    Raises:
-        SubmissionError: SLURM does not answer, or does not know the job that last started the run.
-    """
-    job_id, _, restart_count = record.get("slurm_job", "").partition(" ")
-    if not job_id or not storage.is_local(run_url):
-        return []
-    answer = run_client(["scontrol", "--oneliner", "show", "job", job_id])
-    # The id of an array's last task lists all of its tasks.
-    line = next((line for line in answer.splitlines() if line.startswith(f"JobId={job_id} ")), "")
-    # Keep the first value of each key: the job's comment or command, printed later, may contain Key=Value
-    # too.
-    fields = dict(reversed(re.findall(r"(?<!\S)(\w+)=(\S*)", line)))
-
-    # Compare owner and name, since SLURM reuses ids and other clusters have the same ids.
-    owner_id = storage.local_path(locate_run_file(run_url)).stat().st_uid
-    has_same_owner = fields.get("UserId", "").endswith(f"({owner_id})")
-    has_same_name = f" JobName={record.get('slurm_job_name', '')} " in line
-    if not (has_same_owner and has_same_name) or fields.get("BatchFlag") == "0":
-        return []
-
-    # A requeued script may still be running its earlier commands, so the run has no driver yet. If the script
-    # was not requeued and there is no driver, it has moved on from this run.
-    is_restarted = int(fields.get("Restarts", "0")) > int(restart_count or "0")
-    is_working = fields["JobState"] in _STARTED_STATES and (has_driver or is_restarted)
-    return [job_id] if is_working or fields["JobState"] in _WAITING_STATES else []
 
 
 def list_dependency_ids(run_url: str) -> list[str]:

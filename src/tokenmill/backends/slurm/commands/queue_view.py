@@ -1,7 +1,7 @@
 """Look up a run's jobs in the SLURM queue, as any user and from any login node.
 
 The driver and ``tokenmill status`` both read the queue through a ``QueueView``. Jobs are matched to a run's
-submissions by the token in their names.
+submissions by the token in their names. For a user's own batch job, see ``launcher_jobs``.
 
 A listed job certainly exists. A missing job has left the queue only if this is the cluster to which it was
 submitted, and if the current user may see its owner's jobs. Otherwise its state is unknown.
@@ -19,9 +19,10 @@ from tokenmill.backends.slurm.commands.clusters import (
     on_cluster,
 )
 from tokenmill.backends.slurm.commands.headers import read_token
+from tokenmill.backends.slurm.commands.launcher_jobs import find_launcher_job
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.waiting.job_names import read_job
-from tokenmill.executors.waiting.submissions import STATUS_SECONDS, QueuedJob, Submission
+from tokenmill.executors.waiting.submissions import STATUS_SECONDS, QueuedJob, Submission, list_launcher_jobs
 from tokenmill.storage.sharing import user_name
 
 
@@ -93,9 +94,9 @@ class QueueView:
         try:
             options = ["--format=%j|%i|%u|%T|%P|%r"]
             lines = query_queues(list(self.submissions.values()), options, self._timeout_seconds)
+            jobs = defaultdict(list, self._find_launchers(lines))
         except SubmissionError:
             return None
-        jobs = defaultdict(list)
         for line in lines:
             fields = line.strip().split("|", 5)
             if len(fields) == len(QueuedJob._fields) and read_job(fields[0]):
@@ -105,6 +106,16 @@ class QueueView:
             submission for submission in self.submissions.values() if submission.allocation in jobs
         ]
         return dict(jobs) | {submission.token: jobs[submission.allocation] for submission in step_launches}
+
+    def _find_launchers(self, lines: Sequence[str]) -> dict[str, list[QueuedJob]]:
+        """Return the job of each launcher that the ``lines`` of ``squeue`` list, by its token."""
+        found = {}
+        for token, submission in self.submissions.items():
+            launcher = submission.launcher
+            job = launcher and find_launcher_job(launcher, submission.owner, lines, self._timeout_seconds)
+            if job and self.is_visible(submission):  # another cluster's job may have the same id and name
+                found[token] = [job]
+        return found
 
     def _config(self, route: str) -> Mapping[str, str] | None:
         """Return the cached settings of the cluster named ``route``, or None if they cannot be read."""
@@ -143,7 +154,9 @@ class QueueView:
         return [] if submission.cluster and self.is_visible(submission) else None
 
     def has_controller(self) -> bool:
-        """Return whether the queue has a controller job that will continue the run."""
+        """Return whether the queue has a controller job or a launcher that will continue the run."""
+        if list_launcher_jobs(self):
+            return True
         tokens = [token for token, submission in self.submissions.items() if submission.is_controller]
         return any(not job.is_ending for token in tokens for job in (self.listed or {}).get(token, ()))
 
