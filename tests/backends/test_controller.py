@@ -63,7 +63,7 @@ def test_controller_script_is_deterministic_and_has_the_expected_sbatch_flags(tm
     assert script == controller_script(controller, SlurmExecutor(site), ["7", "8"])
     lines = script.splitlines()
     assert "#SBATCH --dependency=afterany:7:8" in lines
-    assert "#SBATCH --job-name=tokenmill-gate-0123abcd-c0" in lines
+    assert "#SBATCH --job-name=a_b.gate-0123abcd-c0" in lines
     assert "#SBATCH --signal=B:USR1@120" in lines
     assert "#SBATCH --requeue" in lines
     assert not [line for line in lines if line.startswith("#SBATCH --export") and "ALL" in line.split(",")]

@@ -27,7 +27,7 @@ def invoke(line):
 
 def queued(job):
     names = subprocess.check_output(["squeue", "--noheader", "--format=%j"], text=True).split()
-    return {name for name in names if f"-{job}-" in name}
+    return {name for name in names if f".{job}-" in name}
 
 
 @pytest.fixture

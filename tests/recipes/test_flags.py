@@ -786,6 +786,8 @@ def test_custom_recipe_flag_takes_precedence_over_newer_command_option_of_same_n
     for command, share in [("run own.yaml --data a.jsonl --run-dir kept", 0.5), ("resume kept", 0.25)]:
         invoke(f"{command} --executor local --{name} {share}")
         assert folders_of("kept")["read"].job.config["blocks"][0]["share"] == share
+    if name == "recipe":  # the function has always had a parameter of this name
+        return
     tokenmill.run("own.yaml", "called", data="a.jsonl", executor="local", quiet=True, **{name: 0.75})
     assert folders_of("called")["read"].job.config["blocks"][0]["share"] == 0.75
 

@@ -17,12 +17,14 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill.backends.slurm import controller
-from tokenmill.backends.slurm.commands import awaited_runs
+from tokenmill.backends.slurm.commands import awaited_runs, forgotten_jobs
 from tokenmill.backends.slurm.commands.awaited_runs import AwaitedRun, poll_run
 from tokenmill.backends.slurm.commands.headers import parse_headers
 from tokenmill.cli import app
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.waiting.dependency import parse_dependency, quote_run, read_open_dependency
+from tokenmill.executors.waiting.job_names import read_job
+from tokenmill.run_folder.reading import folders_of
 
 pytestmark = pytest.mark.not_quick
 
@@ -39,13 +41,13 @@ def folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def held(fake_slurm):
-    """A SLURM on which only the dependency job and the test's own jobs start."""
+    """A SLURM on which only the dependency job, the outcome job and the test's own jobs start."""
     sbatch = Path(shutil.which("sbatch"))
     wrapper = Path("bin/sbatch")
     wrapper.parent.mkdir()
     wrapper.write_text(f"""#!/bin/sh
 for last; do :; done
-grep -qs 'job-name=tokenmill-' "$last" && ! grep -q tokenmill-dependency "$last" && set -- --hold "$@"
+grep -s 'job-name=.*-c0' "$last" | grep -Eqv '(dependency|outcome)-.{{8}}-c0' && set -- --hold "$@"
 exec {sbatch} "$@"
 """)
     wrapper.chmod(0o755)
@@ -67,9 +69,8 @@ def slurm(line):
 def list_queue():
     """Return the id and the dependency of our queued jobs, by their kind or their name in the recipe."""
     rows = [line.split("|") for line in slurm("squeue --noheader --format=%j|%F|%E").splitlines()]
-    return {
-        row[0].split("-")[1]: (row[1], row[2].replace("(unfulfilled)", "")) for row in rows if "-" in row[0]
-    }
+    queue = {read_job(name): (job_id, after.replace("(unfulfilled)", "")) for name, job_id, after in rows}
+    return {job: row for job, row in queue.items() if job not in ("", "outcome")}
 
 
 def wait_for(condition):
@@ -85,7 +86,7 @@ def release(job_id):
 def play_gate(run, monkeypatch, code=0):
     slurm(f"scancel {list_queue()['gate'][0]}")
     with monkeypatch.context() as patch:
-        patch.setenv("SLURM_JOB_NAME", "tokenmill-gate-00000000-c0")
+        patch.setenv("SLURM_JOB_NAME", "run.gate-00000000-c0")
         return invoke(f"drive {run} --controller gate", code)
 
 
@@ -142,13 +143,13 @@ def test_dependency_options_are_rejected_when_the_command_cannot_wait_in_the_que
 
 
 def test_run_jobs_are_submitted_once_the_dependency_is_met_and_do_not_inherit_it(held, monkeypatch):
-    # While the parent is held, only the dependency job and the gate are queued, even after a second call.
+    # While the parent is held, only the dependency job, the gate and the outcome job are queued, once each.
     parent = slurm("sbatch --parsable --hold --wrap true")
     command = f"{RUN} --run-dir run --dependency afterok:{parent} --detach"
     invoke(command)
     invoke(command)
     queue = list_queue()
-    assert len(slurm("squeue --noheader").splitlines()) == 3
+    assert len(slurm("squeue --noheader").splitlines()) == 4
     assert queue["dependency"][1] == f"afterok:{parent}"
     assert queue["gate"][1] == f"afterany:{queue['dependency'][0]}"
     assert f"it will be submitted once the dependency afterok:{parent} is met" in invoke("status run")
@@ -196,7 +197,7 @@ def test_resumed_run_waits_for_its_dependency_again_unless_a_new_one_replaces_it
     # A new dependency replaces the old one, but cannot name the run itself.
     invoke(f"resume run --detach --dependency afterany:{second}")
     queue = list_queue()
-    assert len(slurm("squeue --noheader").splitlines()) == 4
+    assert len(slurm("squeue --noheader").splitlines()) == 5
     assert queue["dependency"][1] == f"afterany:{second}"
     assert queue["gate"][1] == f"afterany:{queue['dependency'][0]}"
     assert "cannot wait for itself" in invoke("resume run --detach --dependency afterok:run", code=1)
@@ -220,9 +221,9 @@ def test_dependency_on_a_run_follows_that_run_across_resubmissions(held, monkeyp
     invoke("cancel data,1")
     invoke("resume data,1 --detach")
     with monkeypatch.context() as patch:
-        slurm(f"scancel {int(first_ids[-1]) + 1}")  # the gate of the waiting run
+        slurm(f"scancel {int(first_ids[-1]) + 2}")  # the gate of the waiting run, after an outcome job
         later_ids = poll_run(data).job_ids
-        patch.setenv("SLURM_JOB_NAME", "tokenmill-gate-00000000-c0")
+        patch.setenv("SLURM_JOB_NAME", "run.gate-00000000-c0")
         invoke("drive run --controller gate")
     assert not set(first_ids) & set(later_ids)
     assert list_queue()["gate"][1] == ",".join(f"afterany:{job_id}" for job_id in later_ids)
@@ -276,10 +277,68 @@ def read_conditions(run):
     return parse_headers(Path(f"{run}.after.sbatch").read_text())[0].get("dependency")
 
 
-def test_after_option_warns_of_a_job_id_that_slurm_does_not_list(held, caplog):
-    parent = slurm("sbatch --parsable --hold --wrap true")
-    invoke(f"{RUN} --run-dir run --after {parent} --after 99999 --detach")
-    assert re.findall(r"does not list job (\d+)", caplog.text) == ["99999"]
+@pytest.mark.parametrize("option", ["--dependency afterok:99999", "--after 99999"])
+def test_forgotten_job_without_accounting_is_refused_before_the_run_is_created(held, option):
+    assert "SLURM does not list job 99999" in invoke(f"{RUN} --run-dir run {option} --detach", code=1)
+    assert not Path("run").exists()
+    assert not slurm("squeue --noheader")
+
+
+def test_accounting_settles_the_conditions_on_forgotten_jobs(held, fake_slurm, monkeypatch):
+    good, bad = (slurm(f"sbatch --parsable --wrap {command}") for command in ("true", "false"))
+    wait_for(lambda: not slurm("squeue --noheader"))
+    fake_slurm.configure(accounting=True)
+    monkeypatch.setattr(forgotten_jobs, "_is_forgotten", lambda job_id: job_id in (good, bad))
+
+    def settle(dependency):
+        return forgotten_jobs.settle_forgotten_jobs(dependency, where="", fix="")
+
+    assert settle(f"afterok:{good}:77,afternotok:{bad},afterany:{bad}") == "afterok:77"
+    assert settle(f"afterok:{bad}?afterok:77") == "afterok:77"
+    assert settle(f"afterok:77?afterok:{good}") == ""
+    with pytest.raises(SubmissionError, match="has ended as FAILED"):
+        settle(f"afterok:77,afterok:{bad}")
+    invoke(f"{RUN} --run-dir run --dependency afterok:{good} --detach")
+    assert list(Path("run").glob("jobs/*/submissions/*"))
+
+
+def test_printed_job_stays_behind_each_new_gate_and_succeeds_only_with_the_run(held, monkeypatch):
+    def find_printed_id(line):
+        [job_id] = re.findall(r"sbatch --dependency=afterok:(\d+)", invoke(line))
+        return job_id
+
+    def await_state(job_id):
+        slurm(f"scancel {' '.join(queued_id for queued_id, _ in list_queue().values())}")
+        wait_for(lambda: not slurm("squeue --noheader"))
+        return slurm(f"squeue --noheader --states=all --jobs={job_id} --format=%T")
+
+    job_id = find_printed_id(f"{RUN} --run-dir run --detach")
+    play_gate("run", monkeypatch)
+    assert f"afterany:{list_queue()['gate'][0]}(" in slurm(f"squeue --noheader --jobs={job_id} --format=%E")
+    assert await_state(job_id) == "FAILED"
+
+    # All other jobs of the run end as cancelled, as surplus tasks do.
+    job_id = find_printed_id("resume run --detach")
+    for job in folders_of("run").values():
+        Path(job.at("manifest.json")).write_text("{}")
+    assert await_state(job_id) == "COMPLETED"
+
+
+@pytest.mark.parametrize("is_of_earlier_release", [False, True])
+def test_jobs_begin_with_the_run_name_and_are_found_after_a_renaming(
+    held, monkeypatch, is_of_earlier_release
+):
+    with monkeypatch.context() as patch:
+        if is_of_earlier_release:  # it recorded no prefix for its launches
+            patch.setattr(controller, "build_prefix", lambda _: "tokenmill-")
+            patch.setattr("tokenmill.backends.slurm.executor.PREFIX_KEY", "unused")
+        invoke(f"{RUN} --run-dir 'my run,1' --detach")
+    names = slurm("squeue --noheader --format=%j").splitlines()
+    assert all(name.startswith("tokenmill-" if is_of_earlier_release else "my_run_1.") for name in names)
+    Path("my run,1").rename("moved")
+    assert "queued at SLURM" in invoke("status moved")
+    invoke("cancel moved")
+    assert not slurm("squeue --noheader")
 
 
 def test_after_option_waits_for_a_run_that_is_itself_still_queued_with_after(held, monkeypatch):

@@ -48,7 +48,7 @@ class NoFolder:
         return "/".join([self.url, *parts])
 
     def intent(self, launch: str) -> dict[str, str]:
-        return {"executor": "slurm", "owner": getpass.getuser()}
+        return {"executor": "slurm", "owner": getpass.getuser(), "name_prefix": "web."}
 
 
 def launch_of(job: Job, tasks: int) -> Launch:
@@ -112,8 +112,8 @@ def test_each_segment_of_a_gang_job_depends_on_the_previous_segment() -> None:
     waits = [[line for line in script.splitlines() if "--dependency" in line] for script in scripts]
     assert waits == [
         [],
-        [f"#SBATCH --dependency=afterany:ID_OF_tokenmill-train-{PREVIEW_TOKEN}-c0"],
-        [f"#SBATCH --dependency=afterany:ID_OF_tokenmill-train-{PREVIEW_TOKEN}-c1"],
+        [f"#SBATCH --dependency=afterany:ID_OF_web.train-{PREVIEW_TOKEN}-c0"],
+        [f"#SBATCH --dependency=afterany:ID_OF_web.train-{PREVIEW_TOKEN}-c1"],
     ]
     assert [f"--segment {number}" in script for number, script in enumerate(scripts)] == [True] * 3
 

@@ -93,7 +93,7 @@ def test_spare_node_beyond_the_cluster_node_limit_is_rejected_before_submission(
 def test_job_segments_respect_the_submit_limit_and_are_shortened_before_maintenance(run):
     run.limit("MaxSubmitJobsPerUser=3")
     assert "continues to its end" in run.start("--detach", segments=4).output
-    assert (run.queue().count("tokenmill-a-"), run.queue().count("tokenmill-gate-")) == (2, 1)
+    assert (run.queue().count(".a-"), run.queue().count(".gate-")) == (2, 1)
     run.await_start(1)
     run.reserve(40)
     run.stop(1)
@@ -119,7 +119,7 @@ def test_controller_job_frees_its_slot_when_the_running_jobs_limit_is_lowered(ru
     run.limit("MaxJobsPerUser=1")
     run.stop(1)
     run.await_start(2)
-    assert "tokenmill-gate-" in run.queue()
+    assert ".gate-" in run.queue()
     assert any("becomes a gate" in event.text for event in read_events(f"{run.folder}/run").values())
 
 

@@ -187,7 +187,7 @@ def test_new_executor_recovers_worker_states_of_a_packed_launch(answers, tmp_pat
     SlurmExecutor(Site(name="s", whole_nodes=True)).launch(submitted)
     [launch] = launches_of(JobFolder(submitted.folder.url))
     other = SlurmExecutor(Site(name="s", packing="never"))
-    name = f"tokenmill-work-{TOKEN}"
+    name = f"{tmp_path.name}.work-{TOKEN}"
     answers["squeue"] = f"{name}-c0|0\n{name}-c1|0\n"
     assert other.tasks_left(launch) == {*range(16), *range(32, 47)}
     answers["squeue"] = f"{name}-c0|Priority\n{name}-c1|Priority\n"

@@ -35,6 +35,7 @@ from tokenmill.executors.launch import launches_of
 from tokenmill.executors.run_state import missing_log_hint
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.episodes import WaitEpisode
+from tokenmill.executors.waiting.job_names import read_job
 from tokenmill.operations.cancel import cancel
 from tokenmill.operations.planning.summary import summarize_plan
 from tokenmill.operations.site_probe import site_text
@@ -476,7 +477,7 @@ def test_rollout_job_gets_a_queue_slot_before_later_segments_and_dependent_jobs(
     jobs = trainer, make_job(tmp_path, "export", "policy"), make_job(tmp_path, "rollouts", trainer="policy")
     queued = ["policy"] * num_segments + ["rollouts"]
     run_recipe(recipe(*jobs), str(tmp_path / "run"), executor, detach=True)
-    assert [each["job-name"].split("-")[1] for each in centre.queue][:limit] == queued
+    assert [read_job(each["job-name"]) for each in centre.queue][:limit] == queued
 
 
 def test_rollout_array_is_shrunk_to_fit_the_submit_limit_and_depends_on_its_parent(
@@ -493,7 +494,7 @@ def test_rollout_array_is_shrunk_to_fit_the_submit_limit_and_depends_on_its_pare
     sampler = make_job(tmp_path, "rollouts", "prompts", count=2, trainer="policy")
     jobs = make_job(tmp_path, "prompts"), make_job(tmp_path, "policy", ranks=2), sampler
     run_recipe(recipe(*jobs), str(tmp_path / "run"), executor, detach=True, relay=lambda: True)
-    assert [each["job-name"].split("-")[1] for each in centre.queue] == ["prompts", "policy", "rollouts"]
+    assert [read_job(each["job-name"]) for each in centre.queue] == ["prompts", "policy", "rollouts"]
     assert (centre.queue[-1]["dependency"], centre.queue[-1]["array"][:3]) == ("afterok:1", "0-0")
 
 

@@ -262,7 +262,7 @@ class TestInterruptions:
 
         gang = replace(job(ranks=1), entry="gang_entries.counting", config={"steps": 2, "holds": [0]})
         run(gang, replace(job("b"), after=("a",)), each_poll=disturb)
-        first = [f"tokenmill-{name}-{intents(tmp_path, name)[0]['launch']}-c0" for name in "ab"]
+        first = [f"{tmp_path.name}.{name}-{intents(tmp_path, name)[0]['launch']}-c0" for name in "ab"]
         states = [cluster.client("squeue", "-h", "-tall", "-o%T", f"--name={name}").strip() for name in first]
         assert states == ["COMPLETED", "CANCELLED"]
 

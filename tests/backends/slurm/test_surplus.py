@@ -154,7 +154,7 @@ class IdleRun:
     def list_dependencies(self, name):
         """Return the dependency of each pending array of a job."""
         rows = [row.split("|") for row in run_client(["squeue", "-h", "--format=%j|%E"]).split()]
-        return [dependency for job_name, dependency in rows if job_name.startswith(f"tokenmill-{name}-")]
+        return [dependency for job_name, dependency in rows if f".{name}-" in job_name]
 
 
 @pytest.fixture
@@ -254,7 +254,13 @@ def test_dependent_job_is_not_released_if_another_of_its_dependencies_has_failed
 
 
 def test_dependency_update_is_repeated_if_another_run_overwrote_it(monkeypatch):
-    answers = ["8|afterok:7,afterok:9|tokenmill-d", "", "8|afterok:7|tokenmill-d", "", "8|(null)|tokenmill-d"]
+    answers = [
+        "8|afterok:7,afterok:9|r.d-0123abcd-c0",
+        "",
+        "8|afterok:7|r.d-0123abcd-c0",
+        "",
+        "8|(null)|r.d-0123abcd-c0",
+    ]
     commands = []
     monkeypatch.setattr(surplus, "run_client", lambda words: commands.append(words[-1]) or answers.pop(0))
     surplus._release_dependents(["squeue"], "token", {"7"})
@@ -264,10 +270,10 @@ def test_dependency_update_is_repeated_if_another_run_overwrote_it(monkeypatch):
 @pytest.mark.parametrize(
     ("name", "printed", "released"),
     [
-        ("tokenmill-b", "afterok:7_*(unfulfilled),afterok:70_*(unfulfilled)", "afterok:70"),
-        ("tokenmill-b", "afterany:5(unfulfilled),afterok:7_*(unfulfilled)", "afterany:5"),
-        ("tokenmill-gate", "afterany:7_*(unfulfilled)", "afterany:7"),
-        ("tokenmill-b", "afterok:7_*(unfulfilled)?afterok:9(unfulfilled)", "afterany:7?afterok:9"),
+        ("run.b-0123abcd-c0", "afterok:7_*(unfulfilled),afterok:70_*(unfulfilled)", "afterok:70"),
+        ("run.b-0123abcd-c0", "afterany:5(unfulfilled),afterok:7_*(unfulfilled)", "afterany:5"),
+        ("run.gate-0123abcd-c0", "afterany:7_*(unfulfilled)", "afterany:7"),
+        ("run.b-0123abcd-c0", "afterok:7_*(unfulfilled)?afterok:9(unfulfilled)", "afterany:7?afterok:9"),
         ("mine", "afterok:7_3(unfulfilled),after:9+10(unfulfilled)", "afterany:7_3,after:9+10"),
         ("mine", "afterok:5(failed)?afterok:9(unfulfilled)?afterok:7(unfulfilled)", "afterok:9?afterany:7"),
         ("mine|too", "(null)", ""),

@@ -104,7 +104,7 @@ def test_lost_driver_is_replaced_by_exactly_one_controller_job(run, tmp_path):
     age_claims(run, 600)
     watch_for(3 * LOST_SECONDS, run).finish()
     [name] = controller_names(str(run))
-    assert name.startswith(driver_lock._CONTROLLER_NAMES[0])
+    assert name.startswith(f"{run.name}.job-")
 
 
 @pytest.mark.not_quick

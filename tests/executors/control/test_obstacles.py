@@ -25,6 +25,7 @@ from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.launch import STOPPED_MARK, SURPLUS_MARK, launches_of
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting import episodes, losses
+from tokenmill.executors.waiting.job_names import build_prefix
 from tokenmill.run_folder.evidence.failures import bad_hosts
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.graph import lay_out
@@ -195,7 +196,7 @@ def test_submission_accepted_during_a_slurm_outage_is_not_submitted_twice(lab):
     lab.refusals = iter([DOWN])
     assert lab.poll()
     lab.is_down = False
-    lab.names.append(f"tokenmill-a-{lab.launch.token}-c0")
+    lab.names.append(f"{build_prefix(lab.url)}a-{lab.launch.token}-c0")
     assert lab.poll()
     assert lab.num_tries == 1
 
@@ -407,7 +408,11 @@ def test_shard_takeover_raises_an_alert_only_if_the_previous_worker_died_while_w
 
 @pytest.mark.parametrize(
     ("child", "preempted", "ends_well"),
-    [("tokenmill-b", "None", True), ("mine", "None", False), ("tokenmill-b", "2026-01-01T10:00:00", False)],
+    [
+        ("run.b-0123abcd-c0", "None", True),
+        ("mine", "None", False),
+        ("run.b-0123abcd-c0", "2026-01-01T10:00:00", False),
+    ],
 )
 def test_stopped_gang_may_exit_zero_only_if_it_can_cancel_its_dependent_jobs(
     lab, child, preempted, ends_well
@@ -424,7 +429,7 @@ def test_stopped_gang_may_exit_zero_only_if_it_can_cancel_its_dependent_jobs(
 def test_dependent_job_is_not_queued_behind_a_stopped_gang(lab):
     lab.lay_out("b")
     lab.poll(1)
-    assert lab.names.pop().startswith("tokenmill-b")
+    assert ".b-" in lab.names.pop()
     Path(lab.launch.url, STOPPED_MARK).touch()
     lab.poll()
     assert len(lab.names) == 1

@@ -7,7 +7,7 @@
 #SBATCH --cpus-per-task=2
 #SBATCH --exclude=n7
 #SBATCH --export=PATH,HOME,USER,LANG,LC_ALL,SHELL,TMPDIR,MODULESHOME,MODULEPATH,HF_HOME
-#SBATCH --job-name=tokenmill-filter-00000000-c0
+#SBATCH --job-name=web.filter-00000000-c0
 #SBATCH --mem-per-cpu=1907M
 #SBATCH --no-requeue
 #SBATCH --nodes=1

@@ -8,7 +8,7 @@
 #SBATCH --dependency=afterok:41:42
 #SBATCH --exclude=n7
 #SBATCH --export=PATH,HOME,USER,LANG,LC_ALL,SHELL,TMPDIR,MODULESHOME,MODULEPATH,HF_HOME
-#SBATCH --job-name=tokenmill-filter-00000000-c1
+#SBATCH --job-name=web.filter-00000000-c1
 #SBATCH --kill-on-invalid-dep=yes
 #SBATCH --mem-per-cpu=1907M
 #SBATCH --no-requeue

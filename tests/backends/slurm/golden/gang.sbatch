@@ -8,7 +8,7 @@
 #SBATCH --exclude=n7
 #SBATCH --export=PATH,HOME,USER,LANG,LC_ALL,SHELL,TMPDIR,MODULESHOME,MODULEPATH,HF_HOME
 #SBATCH --gpus-per-task=1
-#SBATCH --job-name=tokenmill-train-00000000-c0
+#SBATCH --job-name=web.train-00000000-c0
 #SBATCH --kill-on-invalid-dep=yes
 #SBATCH --mem-per-cpu=7629M
 #SBATCH --ntasks=4

@@ -8,7 +8,7 @@
 #SBATCH --dependency=afterany:44,afterok:43
 #SBATCH --exclude=n7
 #SBATCH --export=PATH,HOME,USER,LANG,LC_ALL,SHELL,TMPDIR,MODULESHOME,MODULEPATH,HF_HOME
-#SBATCH --job-name=tokenmill-train-00000000-c1
+#SBATCH --job-name=web.train-00000000-c1
 #SBATCH --kill-on-invalid-dep=yes
 #SBATCH --mem-per-cpu=3814M
 #SBATCH --ntasks=1
