@@ -32,7 +32,7 @@ max_array_size: 0         # 0: ask `scontrol show config`
 max_tasks: 500            # most workers in one launch of a job; leave it out to fill many whole nodes
 flags:                    # sbatch flags without dashes, which replace ours; "" removes one
   mail-type: FAIL
-srun_args: []             # further arguments of srun for gangs, such as --cpu-bind=cores
+srun_args: []             # further arguments of srun for gangs, such as --cpu-bind=cores in place of the binding to GPUs
 
 signal_seconds: 120       # notice before the time limit, to save progress
 poll_seconds: 15          # time between two polls of the queue

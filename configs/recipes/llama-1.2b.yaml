@@ -33,4 +33,4 @@ jobs:
       schedule: {shape: cosine, peak_learning_rate: 4e-4, warmup_steps: 2000, min_ratio: 0.1}
       heldout_every_steps: 500
       checkpoint_every_steps: 500
-    resources: {tasks: 8, gpus: 1, cpus: 8, memory_bytes: 128_000_000_000, time_seconds: 172_800, segments: 2}
+    resources: {tasks: 8, gpus: 1, time_seconds: 172_800, segments: 2}

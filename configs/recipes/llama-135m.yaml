@@ -33,4 +33,4 @@ jobs:
       schedule: {shape: wsd, peak_learning_rate: 3e-3, warmup_steps: 2000, decay_fraction: 0.2, min_ratio: 0.0}
       heldout_every_steps: 1000
       checkpoint_every_steps: 1000
-    resources: {tasks: 8, gpus: 1, cpus: 8, memory_bytes: 64_000_000_000, time_seconds: 86_400}
+    resources: {tasks: 8, gpus: 1, time_seconds: 86_400}

@@ -34,4 +34,4 @@ jobs:
       heldout_every_steps: 500
       checkpoint_every_steps: 100
       keep_checkpoints_every_steps: 5000
-    resources: {tasks: 64, gpus: 1, cpus: 8, memory_bytes: 64_000_000_000, time_seconds: 172_800, segments: 8}
+    resources: {tasks: 64, gpus: 1, time_seconds: 172_800, segments: 8}

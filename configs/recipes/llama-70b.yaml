@@ -43,4 +43,4 @@ jobs:
       heldout_every_steps: 1000
       checkpoint_every_steps: 250
       keep_checkpoints_every_steps: 5000
-    resources: {tasks: 512, gpus: 1, cpus: 8, memory_bytes: 128_000_000_000, time_seconds: 172_800, segments: 8}
+    resources: {tasks: 512, gpus: 1, time_seconds: 172_800, segments: 8}

@@ -36,4 +36,4 @@ jobs:
       heldout_every_steps: 500
       checkpoint_every_steps: 250
       keep_checkpoints_every_steps: 5000
-    resources: {tasks: 64, gpus: 1, cpus: 8, memory_bytes: 128_000_000_000, time_seconds: 172_800, segments: 4}
+    resources: {tasks: 64, gpus: 1, time_seconds: 172_800, segments: 4}

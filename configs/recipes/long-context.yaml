@@ -47,7 +47,7 @@ jobs:
       schedule: {shape: linear, peak_learning_rate: 1e-4, warmup_steps: 50, min_ratio: 0.0}
       heldout_every_steps: 100
       heldout_sequences: 16
-    resources: {tasks: 8, gpus: 1, cpus: 8, memory_bytes: 64_000_000_000, time_seconds: 43_200}
+    resources: {tasks: 8, gpus: 1, time_seconds: 43_200}
 
 benchmarks:  # docs/reference/evaluation.md
   suite: ""  # none

@@ -34,4 +34,4 @@ jobs:
       heldout_every_steps: 500
       checkpoint_every_steps: 250
       keep_checkpoints_every_steps: 10_000
-    resources: {tasks: 32, gpus: 1, cpus: 8, memory_bytes: 64_000_000_000, time_seconds: 172_800, segments: 14}
+    resources: {tasks: 32, gpus: 1, time_seconds: 172_800, segments: 14}

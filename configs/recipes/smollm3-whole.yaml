@@ -123,7 +123,7 @@ jobs:
         tokens/stack-v2-shell: 0.0007, tokens/pull-requests: 0.006, tokens/kaggle: 0.0005,
         tokens/jupyter-scripts: 0.0055, tokens/github-issues: 0.0032,
       }
-    resources: &gpus {tasks: 384, gpus: 1, cpus: 8, memory_bytes: 64_000_000_000, time_seconds: 86_400, segments: 20}
+    resources: &gpus {tasks: 384, gpus: 1, time_seconds: 86_400, segments: 20}
   stage2:
     entry: tokenmill.training.trainer.run
     inputs: {tokens: tokens.train, heldout: tokens.heldout, checkpoint: stage1.checkpoint}

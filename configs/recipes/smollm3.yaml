@@ -55,7 +55,7 @@ jobs:
       heldout_every_steps: 2000
       checkpoint_every_steps: 2000
       keep_checkpoints_every_steps: 200_000
-    resources: {tasks: 384, gpus: 1, cpus: 8, memory_bytes: 64_000_000_000, time_seconds: 172_800, segments: 16}
+    resources: {tasks: 384, gpus: 1, time_seconds: 172_800, segments: 16}
 
   decay:
     entry: tokenmill.training.trainer.run
@@ -84,7 +84,7 @@ jobs:
       guard: ${jobs.train.config.guard}
       heldout_every_steps: 2000
       checkpoint_every_steps: 2000
-    resources: {tasks: 384, gpus: 1, cpus: 8, memory_bytes: 64_000_000_000, time_seconds: 172_800, segments: 2}
+    resources: {tasks: 384, gpus: 1, time_seconds: 172_800, segments: 2}
 
   long:
     entry: tokenmill.training.trainer.run
@@ -117,7 +117,7 @@ jobs:
       heldout_every_steps: 1000
       checkpoint_every_steps: 500
       keep_checkpoints_every_steps: 1000
-    resources: {tasks: 384, gpus: 1, cpus: 8, memory_bytes: 64_000_000_000, time_seconds: 86_400}
+    resources: {tasks: 384, gpus: 1, time_seconds: 86_400}
 
   average:
     entry: tokenmill.training.checkpointing.average.run

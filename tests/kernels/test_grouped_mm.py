@@ -42,6 +42,17 @@ def test_torch_grouped_mm_matches_the_reference_loop(dtype: torch.dtype, toleran
     assert not found[1][0].eq(0).all()
 
 
+@pytest.mark.parametrize(("capability", "expected"), [((8, 0), "triton"), ((9, 0), "torch")])
+def test_experts_train_with_triton_where_torch_would_loop_on_the_host(
+    monkeypatch: pytest.MonkeyPatch, capability: tuple[int, int], expected: str
+) -> None:
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
+    monkeypatch.setattr(module, "use_triton", lambda *_: True)
+    monkeypatch.setattr(module, "grouped_mm_triton", lambda *_: "triton")
+    monkeypatch.setattr(module, "grouped_mm_torch", lambda *_: "torch")
+    assert str(grouped_mm(*inputs(torch.bfloat16))) == expected
+
+
 def test_grouped_mm_uses_the_torch_kernel_only_for_supported_dtypes_and_shapes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -39,8 +39,9 @@ def test_nvidia_driver_too_old_for_the_cuda_build_raises_node_error(
     task: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.version, "cuda", "13.0")
+    monkeypatch.setattr(torch, "__version__", "2.16.0+cu130")  # this version has no build for CUDA 12
     monkeypatch.setattr(gpu_check, "read_driver_version", lambda: "535.54.03")
-    with pytest.raises(NodeError, match=r"(?s)CUDA 13.0.*driver 535.54.03.*whl/cu126"):
+    with pytest.raises(NodeError, match=r"(?s)CUDA 13.0.*driver 535.54.03.*torch==2.13.0\+cu126"):
         choose_task_device("auto", task)
 
 
@@ -97,6 +98,7 @@ def choose_in_gang(
     monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
     monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
     monkeypatch.setattr(gpu_check, "check_matmul", lambda *_: None)
+    monkeypatch.setattr(gpu_check, "bind_to_gpu", lambda *_: set())
     monkeypatch.setattr(socket, "gethostname", lambda: "a")
     monkeypatch.delenv("SLURM_GPUS_PER_TASK", raising=False)
     first = replace(new_task(folder), world_size=len(places))

@@ -14,6 +14,7 @@ from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions, load_placed_site, make_executor, read_placement, site_of
 from tokenmill.api.removal.starting import refuse_changed_runs
 from tokenmill.api.run_secrets import with_secrets
+from tokenmill.api.srun_copies import refuse_copies_of_driver
 from tokenmill.backends.queues import queue_access
 from tokenmill.errors import IdentityError, InputChangedError, TokenmillError, VersionError
 from tokenmill.executors.adapter import ExecutorAdapter
@@ -51,7 +52,12 @@ class AdmissionOptions:
 def check_run(
     recipe: Recipe, run_dir: str, executor: Executor, options: AdmissionOptions, *, is_dry_run: bool
 ) -> RunCheck:
-    """Return every reason to refuse a run, and the lesser findings. Nothing is written or submitted."""
+    """Return every reason to refuse a run, and the lesser findings. Nothing is written or submitted.
+
+    Raises:
+        ConfigError: srun has started this command several times, so that no plan of it makes sense.
+    """
+    refuse_copies_of_driver(executor.name)
     run_url = storage.absolute(run_dir)
     jobs = _list_jobs_to_run(recipe, run_url, retry_failed=options.retry_failed)
     request = RunRequest(

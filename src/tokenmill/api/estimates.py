@@ -22,7 +22,7 @@ from tokenmill.config.values import build, load_entry
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
 from tokenmill.executors.adapter import ExecutorAdapter
-from tokenmill.executors.control.preview import preview_recipe
+from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -43,7 +43,13 @@ from tokenmill.recipes.custom_layers import check_stored_layers
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.flags.written import find_origin, is_overridden
 from tokenmill.recipes.loading import read_draft
-from tokenmill.recipes.role_checks import check_job, estimate_import, estimate_job, is_planned
+from tokenmill.recipes.role_checks import (
+    check_job,
+    estimate_import,
+    estimate_job,
+    estimate_pretraining_memory,
+    is_planned,
+)
 from tokenmill.run_folder.files.checkpoint_index import list_steps
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, lay_out, source_of
@@ -81,7 +87,11 @@ class EstimateOptions:
 
 
 def estimate_jobs(
-    recipe: Recipe, hardware: str = "", skipped: Collection[str] = (), run_dir: str = ""
+    recipe: Recipe,
+    hardware: str = "",
+    skipped: Collection[str] = (),
+    run_dir: str = "",
+    previews: Sequence[JobPreview] = (),
 ) -> dict[str, JobEstimate]:
     """Return the estimate of each job whose entry or role provides one, by the job's name.
 
@@ -90,18 +100,20 @@ def estimate_jobs(
         hardware: name of a hardware file, or ``this``. If empty, ``choose_hardware`` chooses it.
         skipped: names of jobs to leave out.
         run_dir: a run folder. The outputs of its complete jobs are read, to get the sizes that they chose.
+        previews: the previews of the jobs, which say how many ranks a node gets.
 
     Raises:
         ConfigError: the hardware file does not exist.
     """
     nodes = lay_out(recipe, storage.absolute(run_dir)) if run_dir else {}
     origins = _find_origins(recipe, _find_settled_jobs(nodes, _complete(nodes)))
+    ranks_per_node = {preview.name: preview.ranks_per_node for preview in previews}
     by_job = {}
     for job in recipe.jobs:
         function, cls = load_entry(job.entry)
         if job.name in skipped or not is_planned(function):
             continue
-        request = functools.partial(_request, recipe, job, hardware, origins)
+        request = functools.partial(_request, recipe, job, hardware, origins, ranks_per_node.get(job.name, 0))
         if estimate := estimate_job(function, build(cls, job.config, job.name), request):
             warning = choose_hardware(recipe, job, hardware).warning if estimate.hardware else ""
             by_job[job.name] = replace(estimate, hardware_warning=warning)
@@ -166,7 +178,7 @@ def check_compute_hours(recipe: Recipe, run_dir: str, executor: Executor) -> lis
     try:
         previews = preview_recipe(recipe, run_dir, executor)
         complete = {preview.name for preview in previews if preview.state == "complete"}
-        estimates = estimate_jobs(recipe, "", complete, run_dir)
+        estimates = estimate_jobs(recipe, "", complete, run_dir, previews)
         return check_hours(estimate_needs(recipe, previews, estimates, None), executor)
     except TokenmillError as error:
         return [f"the run's needs cannot be compared with the remaining compute hours: {error.what}"]
@@ -188,7 +200,7 @@ def fit_recipe(
     *,
     warn: Callable[[str], None] = print_warning,
 ) -> tuple[Recipe, dict[str, JobEstimate]]:
-    """Check the jobs, and return the recipe with enough host memory for its GPU jobs, and their estimates.
+    """Check the jobs, and return the recipe with enough host memory for them, and the GPU jobs' estimates.
 
     First the jobs are checked against their inputs. Warnings are printed, and a job that does not fit its
     ranks gets an estimate with that error. A recipe with GPUs also gets the description of its hardware, if
@@ -213,31 +225,51 @@ def fit_recipe(
     complete = _complete(nodes)
     recipe = with_run_hardware(recipe, hardware, run_dir)
     laid_out = replace(recipe, jobs=tuple(node.job for node in nodes.values()))
-    refused = _check_jobs(laid_out, nodes, complete, warn, has_file=bool(name))
+    origins = _find_origins(laid_out, _find_settled_jobs(nodes, complete))
+    refused = _check_jobs(laid_out, nodes, origins, warn, has_file=bool(name))
+    needed_bytes = _estimate_pretraining_memory(laid_out, origins, complete | refused.keys())
     # Estimate the GPU jobs whose entries ask for an estimate before they are queued.
     estimated_names = {
         job.name
         for job in recipe.jobs
         if job.resources.mean_gpus and is_before_queue(load_entry(job.entry)[0])
     }
-    if not estimated_names:
-        return recipe, refused
     skipped = complete | (nodes.keys() - estimated_names)
-    estimates = estimate_jobs(laid_out, hardware, skipped=skipped, run_dir=run_dir)
-    # Raise the memory requests that are smaller than the estimates.
-    raisable_bytes = _read_raisable_memory(name)
-    parsed_overrides = yaml_values.parse_overrides(overrides)
-    needed_bytes = {
+    estimates = estimate_jobs(laid_out, hardware, skipped=skipped, run_dir=run_dir) if estimated_names else {}
+    needed_bytes |= {
         job_name: num_bytes
         for estimate in estimates.values()
         for job_name, num_bytes in estimate.host_bytes.items()
         if job_name not in complete
     }
+    if not any(needed_bytes.values()):
+        return recipe, estimates | refused
+    # Raise the memory requests that are smaller than the estimates.
+    raisable_bytes = _read_raisable_memory(name)
+    parsed_overrides = yaml_values.parse_overrides(overrides)
     fitted_jobs = []
     for job in recipe.jobs:
         may_raise = _may_raise_memory(job, recipe, raisable_bytes, parsed_overrides)
+        if job.kind.role == "pretraining" and not (may_raise or job.resources.mean_gpus):
+            fitted_jobs.append(job)  # the job's estimate compares the user's request with its needs
+            continue
         fitted_jobs.append(_with_memory(job, needed_bytes.get(job.name, 0), warn, may_raise=may_raise))
     return replace(recipe, jobs=tuple(fitted_jobs)), estimates | refused
+
+
+def _estimate_pretraining_memory(
+    recipe: Recipe, origins: Mapping[str, Mapping[str, InputOrigin]], skipped: Collection[str]
+) -> dict[str, int]:
+    """Return the host memory of a rank of each pretraining job, by the job's name."""
+    by_job = {}
+    for job in recipe.jobs:
+        if job.name not in skipped and job.kind.role == "pretraining":
+            function, cls = load_entry(job.entry)
+            config = build(cls, job.config, job.name)
+            by_job[job.name] = estimate_pretraining_memory(
+                function, config, _request(recipe, job, "", origins)
+            )
+    return by_job
 
 
 def _complete(nodes: Mapping[str, Node]) -> set[str]:
@@ -257,13 +289,13 @@ def _find_settled_jobs(nodes: Mapping[str, Node], complete: Collection[str]) -> 
 def _check_jobs(
     recipe: Recipe,
     nodes: Mapping[str, Node],
-    complete: Collection[str],
+    origins: Mapping[str, Mapping[str, InputOrigin]],
     warn: Callable[[str], None],
     *,
     has_file: bool,
 ) -> dict[str, JobEstimate]:
     """Check the jobs that are not complete, and return an estimate for each that does not fit its ranks."""
-    origins = _find_origins(recipe, _find_settled_jobs(nodes, complete))
+    complete = _complete(nodes)
     # Custom layers are checked first, since the other checks of any job may need them.
     for job in recipe.jobs:
         if job.name not in complete:
@@ -374,9 +406,17 @@ def build_request(recipe: Recipe, job: Job) -> EstimateRequest:
 
 
 def _request(
-    recipe: Recipe, job: Job, hardware: str, origins: Mapping[str, Mapping[str, InputOrigin]]
+    recipe: Recipe,
+    job: Job,
+    hardware: str,
+    origins: Mapping[str, Mapping[str, InputOrigin]],
+    ranks_per_node: int = 0,
 ) -> EstimateRequest:
     resources = job.resources
+    description = choose_hardware(recipe, job, hardware).hardware
+    ranks_per_node = ranks_per_node or resources.tasks_per_node
+    if job.layout == "gang" and resources.gpus == 1 and 0 < ranks_per_node < resources.tasks:
+        description = replace(description, devices_per_node=ranks_per_node)  # the others cross the network
     files = {
         name: list(origin.files().values()) for name, origin in origins[job.name].items() if not origin.job
     }
@@ -384,7 +424,7 @@ def _request(
         num_tasks=max(1, resources.tasks),
         gpus=resources.mean_gpus,
         memory_bytes=float(resources.memory_bytes),
-        hardware=choose_hardware(recipe, job, hardware).hardware,
+        hardware=description,
         inputs={name: urls for name, urls in files.items() if urls},
         vocab_size=_find_vocab_size(origins[job.name]),
         job=job.name,

@@ -39,6 +39,7 @@ from tokenmill.api.unsplittable_files import describe_unsplittable_files
 from tokenmill.api.used_weights import print_commits
 from tokenmill.errors import InputChangedError, TokenmillError
 from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.capabilities import AllocationTotals
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
@@ -51,6 +52,7 @@ from tokenmill.executors.references.edits import (
 )
 from tokenmill.executors.references.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.executors.refusals import CLUSTER_LIMIT_TAG, DEADLOCK_TAG, SHORTAGE_TAG, RunCheck
+from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.executors.sites.fabric_settings import warn_of_sockets
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
@@ -203,12 +205,13 @@ def show_plan(
     previews = preview_recipe(recipe, run_dir, executor)
     by_name = {preview.name: preview for preview in previews}
     complete = {preview.name for preview in previews if preview.state == "complete"}
-    job_estimates = estimate_jobs(recipe, hardware, complete, run_dir)
+    job_estimates = estimate_jobs(recipe, hardware, complete, run_dir, previews)
     view.warnings += list_hardware_warnings(job_estimates)
-    core_hours = sum(preview.core_hours for preview in previews)
-    gpu_hours = sum(preview.gpu_hours for preview in previews)
+    allocation = ExecutorAdapter(executor).sum_allocation()
+    requested = _sum_requested_hours(previews, allocation)
+    core_hours = requested.core_hours
     site = site_of(executor)
-    cost = core_hours * site.core_hour_cost + gpu_hours * site.gpu_hour_cost
+    cost = core_hours * site.core_hour_cost + requested.gpu_hours * site.gpu_hour_cost
     # Collect the warnings, and the problems that would stop the run, for the summary.
     slowdowns = _list_warnings(recipe, previews, executor)
     remaining = [job for job in recipe.jobs if job.name in by_name and job.name not in complete]
@@ -244,7 +247,8 @@ def show_plan(
         print_planned_files(files)
         view.print_summary(summary, recipe)
         if view.has_details:
-            totals = _describe_totals(core_hours, cost, typical_hours, site.core_hour_cost, view)
+            totals = [_describe_request(requested, cost, allocation)]
+            totals += _describe_typical_needs(typical_hours, site.core_hour_cost, view)
             _print_details(recipe, previews, job_estimates, [*limits, *totals], view)
 
     # The plan is printed before any error is raised, so that the user sees both.
@@ -353,19 +357,41 @@ def _check_settings(recipe: Recipe, run_dir: str, executor: Executor, view: Plan
         warn_of_sockets(recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues)
 
 
-def _describe_totals(
-    hours: float, cost: float, typical: float, core_hour_cost: float, view: PlanView
-) -> list[str]:
+def _sum_requested_hours(previews: Sequence[JobPreview], allocation: AllocationTotals | None) -> BilledHours:
+    """Return the hours that the first launches request, or those of the allocation that they share."""
+    core_hours = sum(preview.core_hours for preview in previews)
+    if allocation is None or not allocation.seconds:
+        return BilledHours(core_hours=core_hours, gpu_hours=sum(preview.gpu_hours for preview in previews))
+    hours = allocation.seconds / 3600
+    # If the size of the nodes is unknown, they have at least the cores of the largest job.
+    largest_core_hours = max((preview.core_hours for preview in previews), default=0.0)
+    return BilledHours(
+        core_hours=allocation.num_cores * hours or largest_core_hours, gpu_hours=allocation.num_gpus * hours
+    )
+
+
+def _describe_request(requested: BilledHours, cost: float, allocation: AllocationTotals | None) -> str:
     priced = f", at a cost of {cost:.2f}" if cost else ""
-    lines = [f"the first launches ask for {hours:.2f} core-hours{priced}: cores times time limit"]
-    if typical:
-        priced = f", at a cost of {units.price(typical * core_hour_cost)}" if core_hour_cost else ""
-        advice = "; `tokenmill plan --pilot` measures the rates on your data" if view.has_pilot else ""
-        lines.append(
-            f"at typical rates the data jobs need {units.about(units.hours(typical))} core-hours{priced}, "
-            f"in as many launches as it takes{advice}"
-        )
-    return lines
+    if allocation is None or not allocation.seconds:
+        hours = requested.core_hours
+        return f"the first launches ask for {hours:.2f} core-hours{priced}: cores times time limit"
+    amounts = [f"{allocation.num_nodes * allocation.seconds / 3600:.2f} node-hours"]
+    if allocation.num_gpus:
+        amounts.append(f"{requested.gpu_hours:.2f} GPU-hours")
+    if allocation.num_cores:
+        amounts.append(f"{requested.core_hours:.2f} core-hours")
+    return f"until its time limit, the allocation has {', '.join(amounts)}{priced}"
+
+
+def _describe_typical_needs(typical: float, core_hour_cost: float, view: PlanView) -> list[str]:
+    if not typical:
+        return []
+    priced = f", at a cost of {units.price(typical * core_hour_cost)}" if core_hour_cost else ""
+    advice = "; `tokenmill plan --pilot` measures the rates on your data" if view.has_pilot else ""
+    return [
+        f"at typical rates the data jobs need {units.about(units.hours(typical))} core-hours{priced}, "
+        f"in as many launches as it takes{advice}"
+    ]
 
 
 def _typical_hours(previews: Sequence[JobPreview]) -> float:

@@ -14,6 +14,8 @@ from tokenmill.base.system import LOOPBACK_INTERFACE, read_physical_bytes
 
 NETWORK_INTERFACE = "TOKENMILL_NETWORK_INTERFACE"
 """Variable that names the interface over which the ranks of a gang connect."""
+SITE_BINDS_CORES = "TOKENMILL_SITE_BINDS_CORES"
+"""Variable that is set if the site decides on which cores ranks run, so that they do not bind themselves."""
 LOOPBACK_SOCKETS = {"GLOO_SOCKET_IFNAME": LOOPBACK_INTERFACE, "NCCL_SOCKET_IFNAME": f"={LOOPBACK_INTERFACE}"}
 """Variables that keep the ports of gloo and NCCL off the network, for ranks that share a node."""
 ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")

@@ -63,6 +63,27 @@ def count_cores() -> int:
     return os.cpu_count() or 1
 
 
+def read_allowed_cores() -> set[int]:
+    """Return the cores on which this thread may run. The set is empty if the system does not say."""
+    return os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
+
+
+def set_allowed_cores(cores: set[int]) -> None:
+    """Restrict all threads of this process to some cores. Later threads and child processes inherit them."""
+    import psutil
+
+    for thread in psutil.Process().threads():
+        with contextlib.suppress(OSError):  # the thread has ended, or a sandbox forbids the call
+            os.sched_setaffinity(thread.id, cores)
+
+
+def read_device_cores(pci_address: str) -> set[int]:
+    """Return the cores near a PCI device such as 0000:dc:00.0. The set is empty if they are unknown."""
+    # The mask is hexadecimal, with a comma after every 32 cores.
+    mask = int(_read_text(f"/sys/bus/pci/devices/{pci_address}/local_cpus").replace(",", "") or "0", 16)
+    return {core for core in range(mask.bit_length()) if mask >> core & 1}
+
+
 def read_core_quota() -> int:
     """Return a container's CPU quota in whole cores (at least 1), or 0 if there is no quota."""
     fields = _read_text("/sys/fs/cgroup/cpu.max").split()

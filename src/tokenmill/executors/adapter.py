@@ -56,6 +56,15 @@ class ExecutorAdapter:
         return self.executor if isinstance(self.executor, capabilities.CountsNodes) else None
 
     @property
+    def allocation(self) -> capabilities.PlansInAllocation | None:
+        """The executor, if all its jobs share one allocation."""
+        return self.executor if isinstance(self.executor, capabilities.PlansInAllocation) else None
+
+    def sum_allocation(self) -> capabilities.AllocationTotals | None:
+        """Return the size of the allocation that all jobs share, or None if there is none."""
+        return self.allocation.sum_allocation() if self.allocation else None
+
+    @property
     def gpus(self) -> capabilities.SharesGpus | None:
         """The executor, if it assigns GPUs to tasks itself, without a scheduler."""
         return self.executor if isinstance(self.executor, capabilities.SharesGpus) else None

@@ -223,6 +223,28 @@ class MeasuresAllocation(Protocol):
         """Return the nodes of the allocation, or an empty list if a plan knows of none."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class AllocationTotals:
+    """The size of a whole allocation. ``num_cores`` and ``seconds`` are 0 if they are unknown."""
+
+    num_nodes: int
+    num_cores: int
+    num_gpus: int
+    seconds: float
+    """The time limit, or the time that is left of it."""
+
+
+@runtime_checkable
+class PlansInAllocation(Protocol):
+    """An executor whose jobs share one allocation, which therefore decides a plan's tasks and hours."""
+
+    def sum_allocation(self) -> AllocationTotals | None:
+        """Return the size of the allocation, or None if a plan knows of none."""
+
+    def count_fitting_tasks(self, job: Job, wanted: int) -> int:
+        """Return how many of an array job's tasks the empty allocation holds, or 0 if that is unknown."""
+
+
 @runtime_checkable
 class CountsNodes(Protocol):
     """An executor that knows before a launch how many nodes a gang job will use."""

@@ -114,17 +114,16 @@ def _torch_supports(inputs: Tensor, weight: Tensor) -> bool:
 
 
 def _prefers_triton(inputs: Tensor, weight: Tensor) -> bool:
-    """Return whether to prefer the Triton kernel to torch's, which is the case for most inference.
+    """Return whether to prefer the Triton kernel to torch's.
 
-    Except on sm_90 and sm_100, torch reads ``ends`` on the host. That is impossible inside the CUDA graph of
-    a decode step.
+    Except on sm_90 and sm_100, torch reads ``ends`` on the host, and then launches one matmul for each expert
+    (pytorch#186620). That stalls training, and is impossible inside the CUDA graph of a decode step.
     """
-    is_triton_inference = (
-        use_triton(inputs, weight) and torch.is_inference_mode_enabled() and not is_off("grouped_mm")
-    )
+    if not use_triton(inputs, weight) or is_off("grouped_mm"):
+        return False
     if torch.version.hip:  # AMD GPUs also report capabilities from 9 up, so the test below does not apply
-        return is_triton_inference
-    return is_triton_inference and torch.cuda.get_device_capability(inputs.device)[0] not in (9, 10)
+        return True
+    return torch.cuda.get_device_capability(inputs.device)[0] not in (9, 10)
 
 
 class _DenseGradient(torch.autograd.Function):

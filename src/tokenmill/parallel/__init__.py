@@ -10,6 +10,7 @@ reuses the ranks of dp × cp.
     layout                one rank's groups, and the placement of its parameter shards
     devices               the device and dtype of a job
     gpu_check             selects a task's device and tests its GPU
+    core_binding          binds a rank to the cores near its GPU
     rendezvous            lets the ranks find each other, and waits for all of them
     addresses             this node's network addresses, and routes to another node
     parts                 sharding arithmetic, without torch

@@ -18,6 +18,8 @@ GPU_PATH_DEVICES = {"cuda"}
 """Device types on which training uses the bucket layouts and collectives that are tuned for GPUs."""
 _AMPERE = 8
 """The first major compute capability whose tensor cores support bfloat16."""
+_TORCH_FOR_CUDA_12 = "torch==2.13.0+cu126"
+"""PyTorch publishes no build for CUDA 12 from 2.15 on. Without the suffix, pip would keep another build."""
 
 
 def choose_device(name: str, local_rank: int) -> torch.device:
@@ -56,10 +58,8 @@ def _fix_without_gpu() -> str:
 
 
 def install_command() -> str:
-    """Return the command that installs this torch version for CUDA 12, for drivers from 525 and V100s."""
-    # The +cu126 suffix is needed, since pip would otherwise accept any installed build of this version.
-    version = str(torch.__version__).partition("+")[0]
-    return install_hint(f"torch=={version}+cu126", "--index-url", "https://download.pytorch.org/whl/cu126")
+    """Return the command that installs torch for CUDA 12, for drivers from 525 and V100s."""
+    return install_hint(_TORCH_FOR_CUDA_12, "--index-url", "https://download.pytorch.org/whl/cu126")
 
 
 def choose_dtype(name: str, device: torch.device) -> torch.dtype:

@@ -13,6 +13,7 @@ from tokenmill.errors import ConfigError, NodeError
 from tokenmill.executors.gangs.gpu_health import count_own_gpus, read_driver_version
 from tokenmill.executors.gangs.roll_call import list_node_ranks, spans_nodes
 from tokenmill.executors.machine_gpus import were_gpus_given
+from tokenmill.parallel.core_binding import bind_to_gpu
 from tokenmill.parallel.devices import choose_device, choose_dtype, install_command
 from tokenmill.run_folder.jobs.job import Task
 
@@ -24,6 +25,8 @@ _CPU_FIX = "to compute on the CPU: --set jobs.JOB.resources.gpus=0"
 
 def choose_task_device(name: str, task: Task) -> torch.device:
     """Return the device of a task, like ``choose_device``, and test the GPU of a gang's rank.
+
+    A gang's rank is also bound to the cores near its GPU.
 
     ``auto`` means the task's GPU if it was given one. The ranks of a gang never share a GPU, which NCCL would
     refuse. If a gang on one node requests no GPUs and finds too few, ``auto`` means the CPU for all its
@@ -39,6 +42,8 @@ def choose_task_device(name: str, task: Task) -> torch.device:
         name = _choose_gang_device(name.partition(":")[0], task)  # cuda:1 cannot be the GPU of every rank
     device = choose_device(name, task.local_rank)
     if device.type == "cuda" and task.job.layout == "gang":
+        if cores := bind_to_gpu(device, task.job.resources.cpus):
+            task.log.info("rank %d runs on the %d cores near %s", task.rank, len(cores), device)
         check_matmul(device, f"node {task.host}, rank {task.rank}, {device}")
     return device
 

@@ -20,6 +20,7 @@ from tokenmill.executors.planning.estimate import (
     checker_of,
     estimator_of,
 )
+from tokenmill.recipes.plausibility import check_plausibility
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import ONLY, ROLES, entry_name, ports_of, role_of, role_of_entry
 
@@ -44,6 +45,12 @@ def check_job(function: _Entry, config: Any, request: EstimateRequest) -> Findin
     """
     options = _options_of(function, config)
     _check_passed_inputs(function, config)
+    warnings = check_plausibility(role_of(function), options, request)
+    findings = _run_checker(function, config, options, request)
+    return dataclasses.replace(findings, warnings=(*warnings, *findings.warnings))
+
+
+def _run_checker(function: _Entry, config: Any, options: Any, request: EstimateRequest) -> Findings:
     if check := checker_of(function):
         try:
             return check(config, request)
@@ -70,6 +77,15 @@ def estimate_job(function: _Entry, config: Any, request: Callable[[], EstimateRe
 
     trainer = as_trainer_config(_options_of(function, config))
     return estimate_training(trainer, request(), key=role_of(function).options_key) if trainer else None
+
+
+def estimate_pretraining_memory(function: _Entry, config: Any, request: EstimateRequest) -> int:
+    """Return the host memory of a rank of a pretraining job, or 0 if it is unknown."""
+    from tokenmill.training.planning.checks import as_trainer_config
+    from tokenmill.training.planning.host_memory import estimate_host_bytes
+
+    trainer = as_trainer_config(_options_of(function, config))
+    return estimate_host_bytes(trainer, request) if trainer else 0
 
 
 def estimate_import(job: Job, origins: Mapping[str, InputOrigin]) -> JobEstimate | None:

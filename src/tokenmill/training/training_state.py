@@ -55,14 +55,12 @@ from tokenmill.training.monitoring.heldout import (
     without_first_losses,
 )
 from tokenmill.training.optimization.update import CURRENT_RULES, with_current_rules
+from tokenmill.training.planning.checkpoint_disk import COPY_SHARE
 from tokenmill.training.samples.positions import ORDER_OPTIONS, SOURCE_DIGESTS
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
 from tokenmill.training.weight_outputs import write_initial
-
-_COPY_SHARE = 0.5
-"""Share of a task's memory that the copy for a background save may take."""
 
 
 class TrainingState:
@@ -98,7 +96,7 @@ class TrainingState:
             last_stable_step=config.find_last_stable_step(),
             in_background=config.save_in_background,
             timeout_seconds=config.gang_timeout_seconds,
-            max_copy_bytes=_COPY_SHARE * task.job.resources.memory_bytes,
+            max_copy_bytes=COPY_SHARE * task.job.resources.memory_bytes,
         )
         identity = data.identity(config)
         self.identity = replace(

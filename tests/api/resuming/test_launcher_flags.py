@@ -130,13 +130,14 @@ SIZES = {
     "typed nodes and memory": ([GPU_NODES], "--nodes 1 --mem 8000", 4, 1, 2000),
     "typed total": ([GPU_NODES], "--gpus 2", 2, 1, 4000),
     "typed cpus": ([GPU_NODES], "--gpus-per-node 0 --ntasks-per-node 2", 4, 0, 8000),
+    "no gpus typed": ([CPU_NODES], "--gpus 0 --ntasks-per-node 2", 4, 0, 8000),
     "a job for cpus": ([GPU_NODES], "--set jobs.train.resources.gpus=0", 2, None, 16000),
     "no gpus": ([CPU_NODES], "", 2, None, 16000),
     "off": ([GPU_NODES], "--fill-allocation false", None, None, None),
 }
 
 
-@pytest.mark.slow_except("gpus", "no gpus")
+@pytest.mark.slow_except("gpus", "no gpus", "no gpus typed")
 @pytest.mark.parametrize(("nodes", "flags", "tasks", "gpus", "megabytes"), SIZES.values(), ids=SIZES)
 def test_fill_allocation_sets_tasks_gpus_and_memory_from_the_allocation(
     slurm, nodes, flags, tasks, gpus, megabytes

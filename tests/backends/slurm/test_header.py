@@ -1,5 +1,6 @@
 """The dry run's reading of #SBATCH lines. tests/slurm/test_header_checks.py compares it with SLURM."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -7,10 +8,13 @@ from answering_cluster import NO_NODES, AnsweringCluster
 from sharing_jobs import make_job, make_recipe
 
 from tokenmill.api.admission import AdmissionOptions, check_run
+from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor
+from tokenmill.api.plan_view import show_plan
 from tokenmill.backends.slurm.header.planned import PlannedAllocation
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Resources, Sharding
 
 GIB = 2**30
 
@@ -21,10 +25,10 @@ def cluster(tmp_path, monkeypatch):
     return AnsweringCluster(monkeypatch)
 
 
-def write(lines):
+def write(lines, command="true"):
     """Write a script with a directive for each part of ``lines`` between bars."""
     directives = "".join(f"#SBATCH {line}\n" for line in lines.split("|"))
-    Path("job.sbatch").write_text(f"#!/bin/bash\n{directives}true\n")
+    Path("job.sbatch").write_text(f"#!/bin/bash\n{directives}{command}\n")
 
 
 def plan(arguments=""):
@@ -142,9 +146,54 @@ def test_lines_that_have_no_effect_are_named(cluster):
     found = check()
     assert [line.split(":")[0] for line in found.warnings] == [f"job.sbatch, line {n}" for n in (5, 6, 9, 3)]
     assert "1 node. " in found.notes[0]
-    assert found.notes[0].endswith("does not use: --job-name=x --container-image=y")
+    assert found.notes[0].endswith("does not use: --container-image=y")
     assert found.unchecked
     assert not found.refusals
+
+
+@pytest.mark.parametrize(
+    ("lines", "command", "refusal"),
+    [
+        ("-N2", "srun --label \\\n  tokenmill run sft", "once for each task"),
+        ("-N2", "srun -N1 -n1 tokenmill run sft  # not: srun tokenmill run", ""),
+        ("-N2", "srun torchrun --no-python tokenmill run sft", ""),
+        ("--array=0-3", "tokenmill run sft", "would drive the same run"),
+        ("--array=0-3%1", "tokenmill run sft", ""),
+        ("--array=0-3", "tokenmill run sft -o runs/$SLURM_ARRAY_TASK_ID", ""),
+        ("-N1", "tokenmill run sft > log 2>&1 &", "in the background"),
+        ("-N1", "tokenmill run sft &\nwait", ""),
+        ("--signal=B:USR1@120", "tokenmill run sft", "kill the script's shell"),
+        ("--signal=B:USR1@120", "exec tokenmill run sft", ""),
+        ("--signal=B:INT@120", "exec tokenmill run sft", "would not be requeued"),
+        ("--signal=B:USR1@7200|--time=60", "exec tokenmill run sft", "before the job has started"),
+        ("--gpus-per-node=8|--mem=400", "tokenmill run sft", "--mem=400G"),
+    ],
+)
+def test_script_that_sbatch_accepts_is_refused_if_it_cannot_be_meant(cluster, lines, command, refusal):
+    cluster.is_here = False
+    write(lines, command)
+    refusals = "\n".join(map(str, check(memory_bytes=1).refusals))
+    assert refusal in refusals
+    assert bool(refusals) == bool(refusal)
+
+
+def test_time_in_minutes_and_seconds_gets_warnings(cluster):
+    cluster.is_here = False
+    write("--exclusive|--time=1:00")
+    found = check()
+    assert "for 1 min" in found.notes[0]
+    assert "write --time=1:00:00" in found.warnings[0]
+    assert "less than the 90 seconds" in found.warnings[1]
+
+
+def test_plan_counts_the_tasks_and_hours_of_the_allocation(cluster):
+    cluster.is_here = False
+    write("-N2 -c2 --time=30")
+    placement = PlacementOptions(executor="allocation", batch_script="job.sbatch")
+    job = make_job(Path.cwd(), "a")
+    recipe = make_recipe(replace(job, sharding=Sharding(mode="count", count=43), resources=Resources()))
+    planned = show_plan(Output(quiet=True), recipe, "run", make_executor(placement, only_look=True))
+    assert (planned.jobs["a"].tasks, planned.core_hours) == (4, 2.0)
 
 
 def test_gang_that_exceeds_the_header_is_refused_unless_its_gpus_are_unknown(cluster):

@@ -32,14 +32,13 @@ from tokenmill.training.optimization.entry import OptimizerEntry
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig, check
 from tokenmill.training.planning.activations import HeadBytes, block_bytes, table_bytes, working_bytes
+from tokenmill.training.planning.host_memory import GPU_PROCESS_BYTES, count_largest_bytes
 from tokenmill.training.planning.memory import TrainingLayout, message_bytes, schedule_states
 from tokenmill.training.planning.model_states import ModelStates, UnitBytes
 
 Parts = dict[str, int]
 """Bytes by category of memory, such as "gradients" or "KV cache"."""
 _NF4_BYTES = 0.5 + 4 / BLOCK  # per weight: four bits, and its share of a block's float32 scale
-_PROCESS_BYTES = 6_000_000_000
-"""Host memory of Python, CUDA's libraries and NCCL; an allowance, not a measurement."""
 _FILE_BYTES = 2_000_000_000
 """Host memory for the weights that are collected for one file of the result."""
 _ADAPTER_COPIES = 4
@@ -219,10 +218,10 @@ def _list_pieces(sizes: TransformerConfig) -> list[ParameterShard]:
 
 def host_bytes(setup: Setup) -> int:
     """Return the host memory of a rank with a GPU: its process, and the tensors that it reads or writes."""
-    largest = max(map(_largest_bytes, setup.sizes.values())) // setup.parallel.tp
+    largest = max(map(count_largest_bytes, setup.sizes.values())) // setup.parallel.tp
     # Only the adapters of experts are large enough to count.
     adapter_bytes = _ADAPTER_COPIES * 4 * num_learning(setup) if setup.work.lora_experts else 0
-    return _PROCESS_BYTES + _FILE_BYTES + 2 * largest + adapter_bytes
+    return GPU_PROCESS_BYTES + _FILE_BYTES + 2 * largest + adapter_bytes
 
 
 def check_bytes(setup: Setup) -> int:
@@ -241,17 +240,8 @@ def check_bytes(setup: Setup) -> int:
 
 def import_bytes(sizes: TransformerConfig, file_bytes: int) -> int:
     """Return the host memory to import a model: one file's tensors, and two copies of the next tensor."""
-    largest = _largest_bytes(sizes)
+    largest = count_largest_bytes(sizes)
     return 1_000_000_000 + min(4 * sizes.num_parameters, max(file_bytes, largest)) + 2 * largest
-
-
-def _largest_bytes(sizes: TransformerConfig) -> int:
-    """Return the bytes of the model's largest tensor in float32."""
-    pieces = block_pieces(sizes, sizes.num_layers - 1, tp=1, ep=1)
-    return 4 * max(
-        sizes.vocab_size * max(sizes.hidden_size, sizes.num_layers * sizes.per_layer_size),
-        *(piece.size for piece in pieces),
-    )
 
 
 class _Stage:

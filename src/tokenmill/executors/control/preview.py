@@ -5,6 +5,7 @@
 
 import math
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
@@ -16,7 +17,7 @@ from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.planning.forecast import Forecast, granted_resources, num_tasks_of
 from tokenmill.executors.sites.billing import BilledHours, Quote
 from tokenmill.run_folder.graph import Node, lay_out
-from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.restore import jobs_to_do
 
@@ -24,6 +25,7 @@ PREVIEW_TOKEN = "0" * 8
 """Placeholder for the launch token in scripts."""
 _TIME = re.compile(r"^#SBATCH --time=((?:\d+-)?\d+(?::\d+){0,2})$", re.MULTILINE)
 _ARRAY = re.compile(r"^#SBATCH --array=0-(\d+)", re.MULTILINE)
+_RANKS_PER_NODE = re.compile(r"^#SBATCH --ntasks-per-node=(\d+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,6 +63,8 @@ class JobPreview:
     """The allocations that the scripts hold at one time, including whole nodes and spare nodes."""
     cpus: float = 0.0
     """Cores per task, which the executor may have chosen."""
+    ranks_per_node: int = 0
+    """The ranks of a gang with GPUs that each node gets, or 0 if that is unknown."""
 
     @property
     def limit_seconds(self) -> float:
@@ -142,6 +146,12 @@ def _build_launch(recipe: Recipe, node: Node, size: JobSize, executor: Executor)
     """Return the first launch that the job would get, with a placeholder token."""
     job = replace(node.job, resources=granted_resources(node.job, size, executor))
     tasks = num_tasks_of(job, size.shards_to_queue(job), executor)
+    adapter = ExecutorAdapter(executor)
+    if adapter.allocation and job.layout == "array":
+        tasks = adapter.allocation.count_fitting_tasks(job, tasks) or tasks
+    totals = adapter.sum_allocation()
+    if totals and totals.seconds:  # the allocation's time limit replaces the job's
+        job = replace(job, resources=replace(job.resources, time_seconds=int(totals.seconds), segments=1))
     folder = JobFolder(node.folder.url)
     folder.job = job  # job.yaml need not exist
     return Launch(token=PREVIEW_TOKEN, folder=folder, num_tasks=tasks, recipe=recipe)
@@ -164,7 +174,20 @@ def _preview(launch: Launch, node: Node, size: JobSize, executor: Executor, *, c
         core_hours=task_hours * job.resources.mean_cpus,
         gpu_hours=task_hours * job.resources.mean_gpus,
         cpus=job.resources.mean_cpus,
+        ranks_per_node=0 if complete else _count_ranks_per_node(job, scripts, executor),
         size=size,
         scripts=scripts,
         arrays=tuple(int(match[1]) + 1 for match in array_matches),
     )
+
+
+def _count_ranks_per_node(job: Job, scripts: Sequence[str], executor: Executor) -> int:
+    """Return the ranks that a node gets, as the job's script says or as its allocation has room for them."""
+    if job.layout != "gang" or not job.resources.gpus:
+        return 0
+    if scripts:
+        match = _RANKS_PER_NODE.search(scripts[0])
+        return int(match[1]) if match else 0
+    counter = ExecutorAdapter(executor).node_counter
+    num_nodes = counter.count_nodes(job) if counter else 0
+    return math.ceil(job.resources.tasks / num_nodes) if num_nodes else 0

@@ -105,7 +105,11 @@ def summarize_plan(
     machine = find_machine(executor)
     needs = estimate_needs(recipe, previews, estimates, machine)
     num_slots = math.inf if executor.queues else max(1, executor.free_slots())
-    seconds = max(wall_seconds(needs, machine, num_slots), estimate_chain_seconds(needs))
+    allocation = ExecutorAdapter(executor).sum_allocation()
+    shared = machine
+    if allocation and allocation.num_cores:  # its jobs take turns on its nodes, as they would on one machine
+        shared = Machine(num_cores=allocation.num_cores, num_gpus=allocation.num_gpus)
+    seconds = max(wall_seconds(needs, shared, num_slots), estimate_chain_seconds(needs))
     unknown_main_jobs = _find_unknown_main_work(needs, estimates)
     unknown_minor_jobs = [
         name for name, job_needs in needs.items() if not job_needs.duration and name not in unknown_main_jobs
@@ -147,7 +151,7 @@ def summarize_plan(
         runs_on=_describe_machine_or_site(executor, machine) + _describe_request(needs, estimates, machine),
         disk_bytes=disk_bytes,
         free_bytes=free_bytes,
-        **_estimate_costs(needs, machine, executor),
+        **_estimate_costs(needs, machine, executor, seconds),
         stops=(*stops, *machine_stops),
         machine_stops=machine_stops,
         is_refused=any(
@@ -207,15 +211,20 @@ def _count_waits(needs: Mapping[str, JobNeeds], groups: Sequence[JobGroup]) -> i
 
 
 def _estimate_costs(
-    needs: Mapping[str, JobNeeds], machine: Machine | None, executor: Executor
+    needs: Mapping[str, JobNeeds], machine: Machine | None, executor: Executor, seconds: float
 ) -> dict[str, Any]:
-    """Return the summary's fields for core-hours, GPU-hours, billing-hours and cost."""
+    """Return the summary's fields for the hours and the cost of a run that takes ``seconds``."""
     core_seconds = sum(job_needs.seconds * _count_cores(job_needs, machine) for job_needs in needs.values())
     gpu_seconds = sum(job_needs.seconds * job_needs.num_gpus for job_needs in needs.values())
     requested = BilledHours(core_hours=core_seconds / 3600, gpu_hours=gpu_seconds / 3600)
     # A cluster may allocate more than the tasks request, such as whole nodes.
     charges = estimate_charges(needs)
     allocated = sum(charges.values(), BilledHours()) if charges else requested
+    if allocation := ExecutorAdapter(executor).sum_allocation():  # it is held as a whole until the run ends
+        allocated = BilledHours(
+            core_hours=allocation.num_cores * seconds / 3600 or requested.core_hours,
+            gpu_hours=allocation.num_gpus * seconds / 3600 or requested.gpu_hours,
+        )
     site = ExecutorAdapter(executor).site
     cost = (
         allocated.core_hours * site.core_hour_cost + allocated.gpu_hours * site.gpu_hour_cost if site else 0.0

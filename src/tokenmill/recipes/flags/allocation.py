@@ -24,8 +24,9 @@ def wants_filling(flags: Sequence[TypedFlag]) -> bool:
 
 def has_filled_ranks(flags: Sequence[TypedFlag]) -> bool:
     """Return whether ``--fill-allocation`` chooses the number of ranks, because no other flag sets it."""
-    names = {find_standard_name(flag.name) for flag in flags}
-    return wants_filling(flags) and not names & {"gpus", "ntasks"}
+    last_flags = {find_standard_name(flag.name): flag for flag in flags}
+    has_gpu_count = "gpus" in last_flags and last_flags["gpus"].words != ("0",)
+    return wants_filling(flags) and not has_gpu_count and "ntasks" not in last_flags
 
 
 def choose_filling_flags(
@@ -57,7 +58,7 @@ def choose_filling_flags(
     megabytes = min(node.memory_bytes for node in usable_nodes) // _MEGABYTE
 
     values = {"nodes": len(usable_nodes), "mem": megabytes}
-    if "gpus" in counts or "ntasks" in counts:
+    if counts.get("gpus") or "ntasks" in counts:  # --gpus 0 chooses the CPUs, and no number of tasks
         note(f"--{FILL_FLAG} does not set the number of tasks, since --gpus or --ntasks does")
         has_memory_per_gpu = "gpus" in counts and uses_gpus and gpus_per_node
         values = {"mem-per-gpu": megabytes // gpus_per_node} if has_memory_per_gpu else {}

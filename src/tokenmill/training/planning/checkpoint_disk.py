@@ -9,6 +9,8 @@ from dataclasses import asdict, dataclass, replace
 from tokenmill.executors.planning.estimate import EstimateTable, JobEstimate
 from tokenmill.run_folder.reporting import units
 
+COPY_SHARE = 0.5
+"""Share of a task's memory that the copy for a background save may take."""
 _ITEM_BYTES = {"bfloat16": 2, "float32": 4, "float64": 8}
 _MAX_TOKENIZER_FILES = 5
 

@@ -29,13 +29,16 @@ from tokenmill.backends.slurm.allocation.requeue import Requeuer
 from tokenmill.backends.slurm.allocation.steps import LaunchSteps, cancel_orphans, list_site_flags
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.commands.client import check_programs
+from tokenmill.backends.slurm.header.mistakes import check_meaning
 from tokenmill.backends.slurm.header.planned import PlannedAllocation
+from tokenmill.backends.slurm.header.reading import read_header
+from tokenmill.backends.slurm.header.request import read_request
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.backends.slurm.sharing.room import NodeShare, place_tasks
 from tokenmill.backends.slurm.supervisor.allocation import MAX_VNI_STEPS, takes_vni
 from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, JobError, SubmissionError
-from tokenmill.executors.capabilities import AllocatedNode
+from tokenmill.executors.capabilities import AllocatedNode, AllocationTotals
 from tokenmill.executors.control.postmortem import next_resources
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.machine_gpus import CORES_PER_GPU
@@ -152,6 +155,23 @@ class AllocationExecutor:
         nodes = self._planned.nodes if self._planned else self._nodes
         return [AllocatedNode(gpus=size.gpus, memory_bytes=size.memory_bytes) for size in nodes.values()]
 
+    def sum_allocation(self) -> AllocationTotals | None:
+        """Return the size of the allocation, or None if a dry run knows of none."""
+        nodes = self._planned.nodes if self._planned else self._nodes
+        if not nodes:
+            return None
+        seconds = self._planned.request.seconds if self._planned else self.held.seconds_left
+        return AllocationTotals(
+            num_nodes=len(nodes),
+            num_cores=sum(size.cores for size in nodes.values()),
+            num_gpus=sum(size.gpus for size in nodes.values()),
+            seconds=seconds if seconds < math.inf else 0.0,
+        )
+
+    def count_fitting_tasks(self, job: Job, wanted: int) -> int:
+        """Return how many of an array job's tasks the empty allocation holds, or 0 if that is unknown."""
+        return _count_tasks(self._place(job, wanted, [], []))
+
     def check_run(self, request: RunRequest) -> RunCheck:
         """Return the reasons why the run cannot work in this allocation, or in that of the batch script."""
         check = RunCheck()
@@ -167,12 +187,24 @@ class AllocationExecutor:
             )
         elif self._is_dry_run and self._batch_script:
             check.notes.append("the plan is for the allocation that it runs in, not for the #SBATCH lines")
+        if self._is_dry_run and self._batch_script:
+            self._check_meaning(check)
         check_files(request, self.site, check)
         with check.collecting():
             for jobs in list_simultaneous_jobs(request, self):
                 with check.collecting(jobs[0].name):
                     self._check_size(jobs)
+                    if self._is_dry_run and self._nodes and _is_only_main_gang(jobs[0], request.jobs):
+                        check.warnings += self._describe_idle_nodes(jobs[0], self._place(jobs[0], 1, [], []))
         return check
+
+    def _check_meaning(self, check: RunCheck) -> None:
+        """Add the mistakes in the batch script that sbatch would accept."""
+        with check.collecting():
+            header = self._planned.header if self._planned else read_header(self._batch_script)
+            request = self._planned.request if self._planned else read_request(header)
+            notice_seconds = self.site.signal_seconds
+            check_meaning(header, request, check, requeues=self._requeues, notice_seconds=notice_seconds)
 
     def num_tasks(self, wanted: int) -> int:
         """Return the wanted number of tasks, capped at the site's worker limit if it has one.
@@ -415,22 +447,27 @@ class AllocationExecutor:
     def _warn_of_idle_nodes(self, launch: Launch) -> None:
         """Warn if the run's only training or script job leaves nodes or GPUs of the allocation unused."""
         job = launch.folder.job
-        num_gpus = sum(size.gpus for size in self.held.nodes.values())
-        num_used_gpus = sum(len(share.gpus) for share in self._fitted)
-        is_full = len(self._fitted) == len(self.held.nodes) and num_used_gpus == num_gpus
-        if is_full or not _is_main_gang(job):
-            return
-        for name, folder in folders_of(launch.folder.run_url).items():
-            may_use_idle_nodes = _is_main_gang(folder.job) or folder.job.partner == job.name
-            if name != job.name and may_use_idle_nodes and not folder.manifest():
-                return
-        used = f"{len(self._fitted)} of the {units.counted(len(self.held.nodes), 'node')}"
+        warnings = self._describe_idle_nodes(job, self._fitted) if _is_main_gang(job) else []
+        if warnings:
+            folders = folders_of(launch.folder.run_url).values()
+            if _is_only_main_gang(job, [folder.job for folder in folders if not folder.manifest()]):
+                warn_once(warnings[0])
+
+    def _describe_idle_nodes(self, job: Job, shares: Sequence[NodeShare]) -> list[str]:
+        """Return a warning if a job's shares leave nodes or GPUs of the allocation unused."""
+        nodes = self._planned.nodes if self._planned else self.held.nodes
+        num_gpus = sum(size.gpus for size in nodes.values())
+        num_used_gpus = sum(len(share.gpus) for share in shares)
+        if len(shares) == len(nodes) and num_used_gpus >= num_gpus:
+            return []
+        used = f"{len(shares)} of the {units.counted(len(nodes), 'node')}"
         if num_gpus:
             used += f" and {num_used_gpus} of the {units.counted(num_gpus, 'GPU')}"
-        warn_once(
-            f"job {job.name} uses {used} of SLURM job {self.held.job_id}. Ask SLURM for less, or give the "
+        allocation = self._batch_script if self._planned else f"SLURM job {self.held.job_id}"
+        return [
+            f"job {job.name} uses {used} of {allocation}. Ask SLURM for less, or give the "
             "job more with --nodes and --gpus-per-node or --ntasks-per-node"
-        )
+        ]
 
     def _record(self, launch: Launch) -> None:
         record_intent(launch, self)
@@ -488,6 +525,14 @@ def _count_tasks(shares: Sequence[NodeShare]) -> int:
 def _is_main_gang(job: Job) -> bool:
     """Return whether a job is a gang that trains a model or runs a user's script."""
     return job.layout == "gang" and (job.kind.is_training or job.kind.role == "script")
+
+
+def _is_only_main_gang(job: Job, unfinished: Sequence[Job]) -> bool:
+    """Return whether a job is a main gang, and no other unfinished job may use the nodes that it leaves."""
+    others = [other for other in unfinished if other.name != job.name]
+    return _is_main_gang(job) and not any(
+        _is_main_gang(other) or other.partner == job.name for other in others
+    )
 
 
 def _count_reserved_cores(job: Job, cores_per_gpu: int, sizes: Sequence[NodeSize]) -> int:

@@ -22,6 +22,7 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.reporting.units import counted
+from tokenmill.run_folder.reporting.units import size as size_text
 
 ASSUMED_GPUS_PER_NODE = 8
 """GPUs per node if neither SLURM nor the site says. NVIDIA HGX and AMD Instinct boards have 8."""
@@ -66,6 +67,8 @@ def with_shape(resources: Resources, job: str, site: Site, cluster: ClusterFacts
     if not ranks_per_node:
         capacity = _count_ranks_per_node(resources, site, cluster)
         ranks_per_node = choose_tasks_per_node(num_ranks, capacity, groups)
+        if resources.gpus and capacity < num_ranks:
+            _warn_of_idle_gpus(resources, job, site, cluster)
         # Fix the shape if the job has process groups or spare nodes, or if it uses its nodes well: a GPU job
         # must fill at least half of each node. For example, 11 independent ranks are better off on two
         # unequal nodes than on eleven.
@@ -176,6 +179,27 @@ def _check_site_shape(resources: Resources, job: str, site: Site) -> None:
     per_node = str(part_flags({}, parts_of(resources)[0], site).get("ntasks-per-node", ""))
     if per_node.isdigit():
         _warn_of_split_groups(resources, job, int(per_node))
+
+
+def _warn_of_idle_gpus(resources: Resources, job: str, site: Site, cluster: ClusterFacts) -> None:
+    """Warn if a rank's memory or cores keep a job from using all GPUs of a node."""
+
+    def count_ranks(cpus: int, memory_bytes: int) -> int:
+        return _count_ranks_per_node(replace(resources, cpus=cpus, memory_bytes=memory_bytes), site, cluster)
+
+    num_fitting = count_ranks(resources.cpus, resources.memory_bytes)
+    num_possible = count_ranks(1, 1)
+    if num_fitting >= num_possible:
+        return
+    causes = {}  # a request that is too large -> the flag that changes it
+    if count_ranks(1, resources.memory_bytes) < num_possible:
+        causes[f"{size_text(resources.memory_bytes)} of host memory"] = "--mem-per-gpu"
+    if count_ranks(resources.cpus, 1) < num_possible:
+        causes[counted(resources.cpus, "core")] = "--cpus-per-task"
+    warn_once(
+        f"job {job} leaves GPUs idle: a node has GPUs for {num_possible} ranks, but holds only {num_fitting} "
+        f"with {' and '.join(causes)} each. Ask for less with {' and '.join(causes.values())}"
+    )
 
 
 def _warn_of_split_groups(resources: Resources, job: str, per_node: int) -> None:

@@ -5,5 +5,6 @@
                     options, the options of sbatch                     trial, sbatch --test-only
 
 A dry run with ``--batch-script FILE`` plans for the ``PlannedAllocation``, and checks the paths in the
-header. The SLURM executor uses ``trial`` for the scripts that it writes itself.
+header. ``mistakes`` finds the lines that sbatch accepts, but that cannot be meant. The SLURM executor uses
+``trial`` for the scripts that it writes itself.
 """

@@ -31,6 +31,8 @@ from tokenmill.run_folder.reporting import units
 
 _PLACE_OPTIONS = frozenset({"partition", "account", "qos", "clusters"})
 _PATH_OPTIONS = frozenset({"output", "error", "chdir"})
+_LIFE_CYCLE_OPTIONS = frozenset({"job-name", "kill-on-invalid-dep", "open-mode", "requeue", "signal"})
+"""Options that take effect although they say nothing about the allocation."""
 _THREADS_PER_CORE = 2
 """A header may count hardware threads where the site counts cores."""
 _ADVICE = 'edit the #SBATCH lines; if you give sbatch options, give them to the dry run: --sbatch-args="..."'
@@ -170,8 +172,10 @@ class PlannedAllocation:
             listed = f"{', '.join(first_amounts)} and {last_amount}" if first_amounts else last_amount
             text += f" with {listed} each" if len(self.nodes) > 1 else f" with {listed}"
         if self.request.seconds < math.inf:
-            text += f", for {self.header.read('time')}"
-        used = SIZE_OPTIONS | _PATH_OPTIONS | (_PLACE_OPTIONS if self._is_slurm_here else set())
+            text += f", for {_describe_limit(self.request.seconds)}"
+        used = SIZE_OPTIONS | _PATH_OPTIONS | _LIFE_CYCLE_OPTIONS
+        if self._is_slurm_here:
+            used |= _PLACE_OPTIONS
         if self.request.gpus:  # these options choose the hardware
             used |= {"partition", "constraint"}
         unused = [
@@ -263,6 +267,16 @@ class PlannedAllocation:
                     fix=f"write --time={max_seconds // 60:.0f}, or choose another partition",
                 )
             )
+
+
+def _describe_limit(seconds: float) -> str:
+    """Format a time limit, which SLURM rounds up to whole minutes.
+
+    >>> _describe_limit(600), _describe_limit(86_400), _describe_limit(5400)
+    ('10 min', '24 h', '1 h 30 min')
+    """
+    hours, minutes = divmod(math.ceil(seconds / 60), 60)
+    return " ".join(f"{count} {unit}" for count, unit in ((hours, "h"), (minutes, "min")) if count)
 
 
 # The paths in a batch script's options. sbatch accepts any path. The job then fails at its start, and leaves

@@ -48,7 +48,7 @@ from tokenmill.backends.slurm.scripts.request import (
     request_flags,
 )
 from tokenmill.base.child_python import python_command
-from tokenmill.base.environment import NETWORK_INTERFACE
+from tokenmill.base.environment import NETWORK_INTERFACE, SITE_BINDS_CORES
 from tokenmill.executors.frozen.snapshot import code_lines
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.container import (
@@ -82,6 +82,8 @@ _DEFINE_MODULE = 'test -r "$MODULESHOME/init/bash" && . "$MODULESHOME/init/bash"
 """Defines the shell function ``module``, for Lmod and Environment Modules alike."""
 _READ_PROFILE = "type module >/dev/null 2>&1 || { own_path=$PATH; . /etc/profile; PATH=$own_path:$PATH; }"
 """Falls back on the login profile if ``module`` is still undefined."""
+_BINDING_FLAGS = ("--cpu-bind", "--cpu_bind", "--hint", "--ntasks-per-core", "--threads-per-core")
+"""The flags of srun that choose the cores of a task. It refuses the last three next to ``--cpu-bind``."""
 _LOADS_MODULE = re.compile(r"(^|[\s;&|(])(module|ml)\s")
 _SOURCES_FILE = re.compile(r"(^|[\s;&|(])(source|\.)\s")
 
@@ -321,7 +323,13 @@ def _uses_modules(site: Site) -> bool:
 def _assigned_variables(site: Site) -> dict[str, str]:
     """Return the environment variables that the batch script sets, with their values."""
     interface = {NETWORK_INTERFACE: site.network_interface} if site.network_interface else {}
-    return {**interface, **site.variables}
+    binding = {SITE_BINDS_CORES: "1"} if _binds_cores(site) else {}
+    return {**interface, **binding, **site.variables}
+
+
+def _binds_cores(site: Site) -> bool:
+    """Return whether the site's ``srun_args`` decide on which cores a rank runs."""
+    return any(word.partition("=")[0] in _BINDING_FLAGS for word in site.srun_args)
 
 
 def passed_variables(site: Site) -> list[str]:
@@ -339,8 +347,13 @@ def _build_command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostVie
     parts = parts_of(launch.asked)
     if launch.folder.job.layout == "gang":
         srun = srun_words(parts, site, worker, view, launch.asked.section)
-        supervisor = _supervisor_lines(shlex.join(srun), launch, chunk, job_site)
-        return "\n".join([*gpu_lines(parts, job_site), *supervisor])
+        lines = gpu_lines(parts, job_site)
+        if _ranks_bind_themselves(launch, job_site):
+            # srun would give each rank some cores wherever they are. A step without a count of cores gets all
+            # of the job's, so that each rank finds those near its GPU (``parallel.core_binding``).
+            lines.append("unset SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK")
+            srun = ["--cpu-bind=none" if word.startswith("--cpus-per-task=") else word for word in srun]
+        return "\n".join([*lines, *_supervisor_lines(shlex.join(srun), launch, chunk, job_site)])
     if not _array_needs_srun(chunk, job_site):
         return "exec " + shlex.join([*_container_words(parts[0], job_site, view), *worker])
     part = chunk.pool or replace(parts[0], ranks=1)
@@ -349,6 +362,15 @@ def _build_command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostVie
     if chunk.pool:
         srun = pool_step(srun)  # lets the other pools continue when one fails
     return "exec " + shlex.join(srun)
+
+
+def _ranks_bind_themselves(launch: Launch, site: Site) -> bool:
+    """Return whether a gang is a built-in training whose ranks may choose their cores."""
+    kind = launch.folder.job.kind
+    has_equal_gpu_ranks = launch.asked.gpus > 0 and not launch.asked.parts
+    # A site's own binding of GPUs may depend on the cores of each task.
+    is_left_open = not _binds_cores(site) and not _binds_gpus(site)
+    return kind.is_built_in and kind.is_training and has_equal_gpu_ranks and is_left_open
 
 
 def _worker_words(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView | None) -> list[str]:
@@ -435,12 +457,15 @@ def gpu_lines(parts: Sequence[GangPart], site: Site) -> list[str]:
     (NVIDIA/nccl#1066). With --gpu-bind=none, SLURM 22.05 leaves CUDA_VISIBLE_DEVICES unset, so that ranks
     may take GPUs of other jobs. So the script unsets the variables through which srun inherits the flag.
     """
-    srun_flags = [word.partition("=")[0].lstrip("-") for word in site.srun_args]
-    site_flags = {*flags_of(site, has_gpus=True), *srun_flags}
-    has_own_binding = "gpu-bind" in site_flags or "tres-bind" in site_flags
-    if has_own_binding or not any(part.gpus for part in parts):
+    if _binds_gpus(site) or not any(part.gpus for part in parts):
         return []
     return ["unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}"]
+
+
+def _binds_gpus(site: Site) -> bool:
+    """Return whether the site's flags or ``srun_args`` decide which GPUs a rank sees."""
+    srun_flags = [word.partition("=")[0].lstrip("-") for word in site.srun_args]
+    return bool({"gpu-bind", "tres-bind"} & {*flags_of(site, has_gpus=True), *srun_flags})
 
 
 def _container_words(part: GangPart, site: Site, view: HostView | None) -> list[str]:
