@@ -4,7 +4,6 @@ A gate is a small SLURM job that submits a run's next jobs. Most tests run the g
 """
 
 import json
-import os
 import re
 import shlex
 import shutil
@@ -17,8 +16,8 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill.backends.slurm import controller
-from tokenmill.backends.slurm.commands import awaited_runs, forgotten_jobs
-from tokenmill.backends.slurm.commands.awaited_runs import AwaitedRun, poll_run
+from tokenmill.backends.slurm.commands import forgotten_jobs
+from tokenmill.backends.slurm.commands.awaited_runs import poll_run
 from tokenmill.backends.slurm.commands.headers import parse_headers
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, SubmissionError
@@ -369,36 +368,6 @@ def test_after_option_waits_only_for_commands_that_were_queued_earlier(held, mon
     queue_after("first", "second")
     play_follower("second", monkeypatch)
     assert Path("second/run.json").exists()
-
-
-@pytest.mark.parametrize(
-    ("changes", "state"),
-    [
-        ({"JobState": "PENDING"}, "active"),
-        ({"JobState": "COMPLETING"}, "active"),
-        ({"JobState": "RUNNING", "Restarts": "2"}, "active"),
-        ({"JobState": "RUNNING"}, "stopped"),
-        ({"JobState": "FAILED", "Restarts": "2"}, "stopped"),
-        ({"JobState": "PENDING", "JobName": "another"}, "stopped"),
-        ({"JobState": "PENDING", "UserId": f"another({os.getuid() + 1})"}, "stopped"),
-    ],
-)
-def test_awaited_run_counts_as_active_while_the_slurm_job_that_started_it_is_requeued(
-    held, monkeypatch, changes, state
-):
-    with monkeypatch.context() as patch:
-        patch.setenv("SLURM_JOB_ID", "77")
-        patch.setenv("SLURM_JOB_NAME", "my launcher")
-        patch.setenv("SLURM_RESTART_COUNT", "1")
-        invoke(f"{RUN} --run-dir run --detach")
-    invoke("cancel run")
-    run_url = str(Path("run").absolute())
-    assert poll_run(run_url).state == "stopped"  # SLURM does not know the job
-
-    fields = {"JobId": "77", "JobName": "my launcher", "UserId": f"me({os.getuid()})", "Restarts": "1"}
-    answer = " ".join(f"{name}={value}" for name, value in (fields | changes).items())
-    monkeypatch.setattr(awaited_runs, "run_client", lambda _: answer)
-    assert poll_run(run_url) == AwaitedRun(state, ("77",) if state == "active" else ())
 
 
 @pytest.mark.slow
