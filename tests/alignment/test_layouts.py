@@ -187,6 +187,20 @@ def test_gradient_and_parameter_sharding_match_single_process_gradients(method, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("batch_size", [2, 7])
+@pytest.mark.parametrize(
+    ("num_ranks", "layouts"),
+    [(3, [{}, ZERO2, FSDP]), (6, [{"pp": 2}, {"tp": 2}, {"cp": 2}, {"ep": 2, **FSDP}])],
+)
+def test_sft_with_uneven_or_empty_microbatches_matches_single_process_gradients(
+    num_ranks, layouts, batch_size, small, tmp_path, monkeypatch
+):
+    monkeypatch.setitem(METHODS, "uneven", ("sft", "conversations", {"batch_size": batch_size}))
+    inputs = small["conversations"] | {"checkpoint": write_model(tmp_path, MODELS["experts"])["checkpoint"]}
+    compare("uneven", inputs, tmp_path, layouts, num_ranks=num_ranks)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["plain", "deep"])
 def test_lora_with_modules_to_save_matches_single_process_gradients_in_all_layouts(
     model, small, tmp_path, monkeypatch

@@ -378,8 +378,10 @@ def test_plan_check_does_not_refuse_job_that_already_has_checkpoints(given, tmp_
     assert "drop_layers=true" not in plan(path)
 
 
-@pytest.mark.parametrize(("step", "expected"), [(7, (50, 3)), (50, (9, 1))], ids=["unfinished", "finished"])
-def test_continue_pretraining_keeps_step_count_and_warmup_when_rank_count_changes(
+@pytest.mark.parametrize(
+    ("step", "expected"), [(7, (50, 3, 8)), (50, (9, 1, 6))], ids=["unfinished", "finished"]
+)
+def test_continue_pretraining_keeps_steps_warmup_and_batch_size_when_rank_count_changes(
     step, expected, given, tmp_path
 ):
     path = write_recipe(tmp_path, given)
@@ -390,6 +392,8 @@ def test_continue_pretraining_keeps_step_count_and_warmup_when_rank_count_change
     moved = recipes.load_recipe(path, [*entry, "jobs.train.resources.tasks=3"])
     nodes = lay_out(moved, run_url)
     write_run(moved, run_url, nodes)
-    chosen = changed(num_steps=9, schedule=replace(CONFIG.schedule, warmup_steps=1))
-    kept = continued._with_begun_length(chosen, task_for(nodes["train"].folder.url, given))
-    assert (kept.num_steps, kept.schedule.warmup_steps) == expected
+    chosen = changed(num_steps=9, batch_size=6, schedule=replace(CONFIG.schedule, warmup_steps=1))
+    kept = continued._with_begun_length(
+        chosen, task_for(nodes["train"].folder.url, given), is_batch_chosen=True
+    )
+    assert (kept.num_steps, kept.schedule.warmup_steps, kept.batch_size) == expected

@@ -21,6 +21,7 @@ from tools.lib.parity_runs import (
     SIX_RANKS,
     SIXTEEN_RANKS,
     TWO_RANKS,
+    UNEVEN,
     Case,
     Trace,
     Variant,
@@ -100,6 +101,7 @@ MTP_VARIANTS = {
     for name, model in {**OPTIONS, **GEMMAS, "delta net": MODELS["delta net"]}.items()
 }
 KNOWN = {**GEMMAS, **MODELS, **MTP_MODELS, **MTP_VARIANTS, **WINDOW, **LONGROPE, **OPTIONS}
+KNOWN["mtp moe"] = replace(MODELS["moe"], num_mtp_layers=1)
 CELLS = [
     (model, layout)
     for model, layout in itertools.product(MODELS, TWO_RANKS)
@@ -142,6 +144,11 @@ def check(model: str, case: Case, num_steps: int, variant: Variant = PLAIN) -> N
     assert found.gradients <= 1e-12
     assert found.parameters <= 1e-10
     assert found.heldout <= 1e-12
+    for step, samples in enumerate(want.samples):
+        assert {index for trace in traces for index in trace.samples[step]} == set(samples)
+    for trace in traces:
+        assert trace.statistics == pytest.approx(want.statistics, rel=1e-6)  # routers sum in float32
+        assert all(load in want.expert_loads for load in trace.expert_loads)
     if case.is_exact:
         assert found.gradients == 0
         assert found.parameters == 0
@@ -267,6 +274,32 @@ def test_eight_rank_layouts_match_single_process(layout: str) -> None:
 
 
 LAYOUTS = {**TWO_RANKS, **FOUR_RANKS, **SIX_RANKS, **EIGHT_RANKS}
+
+
+UNEVEN_LAYOUTS = {
+    **{name: case for name, case in LAYOUTS.items() if case.mesh.dp > 1},
+    "dp3 zero1": Case(mesh=Mesh(dp=3), options={}),
+    "dp3 zero2": Case(mesh=Mesh(dp=3), options={"sharding": "gradients"}),
+    "dp3 fsdp": Case(mesh=Mesh(dp=3), options={"sharding": "parameters"}),
+    "dp3 cp2 ep2": Case(mesh=Mesh(dp=3, cp=2, ep=2), options={}),
+    "dp7 fsdp": Case(mesh=Mesh(dp=7), options={"sharding": "parameters"}),
+    "pp2 ep2 selective": Case(mesh=Mesh(dp=2, pp=2, ep=2), options={"recompute": "selective"}),
+    "pp-interleaved": replace(TWO_RANKS["pp-interleaved"], is_exact=False),
+}
+
+
+@pytest.mark.slow_except("ep")
+@pytest.mark.parametrize("layout", UNEVEN_LAYOUTS)
+def test_uneven_microbatches_match_single_process(layout: str) -> None:
+    """The model has router losses, a router bias and MTP layers, none of which may count the padding."""
+    check("mtp moe", UNEVEN_LAYOUTS[layout], num_steps=3, variant=UNEVEN)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["dp+zero1", "dp3 zero2", "dp3 fsdp", "ep", "pp2 dp2", "dp2 cp2"])
+def test_uneven_microbatches_on_gpu_code_paths_with_muon_match_single_process(layout: str) -> None:
+    variant = replace(AS_ON_GPUS, optimizer="muon", batches=UNEVEN.batches)
+    check("hybrid", UNEVEN_LAYOUTS[layout], num_steps=3, variant=variant)
 
 
 @pytest.mark.not_quick

@@ -229,11 +229,9 @@ def test_warmup_longer_than_the_run_is_refused() -> None:
         changed(num_steps=5, schedule=ScheduleConfig(warmup_steps=6))
 
 
-def test_batch_size_not_divisible_by_microbatch_size_times_ranks_is_refused(
-    tmp_path: Path, inputs: Inputs
-) -> None:
-    with pytest.raises(ConfigError, match=r"does not divide into microbatches(.|\n)*2 · 3 = 6"):
-        run(CONFIG, task_for(str(tmp_path), inputs, world_size=3))
+def test_batch_size_not_divisible_by_microbatch_size_is_refused(tmp_path: Path, inputs: Inputs) -> None:
+    with pytest.raises(ConfigError, match=r"does not divide into microbatches(.|\n)*microbatch_size = 3"):
+        run(changed(microbatch_size=3), task_for(str(tmp_path), inputs))
 
 
 def test_trainer_refuses_missing_or_too_few_training_tokens(tmp_path: Path, inputs: Inputs) -> None:

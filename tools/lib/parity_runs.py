@@ -211,6 +211,12 @@ class Trace:
     mtp_losses: list[float]
     """Of every step and depth."""
     norms: list[float]
+    statistics: list[float]
+    """Of every step: the number of valid labels, and each named term of the loss."""
+    expert_loads: list[Mapping[str, float]]
+    """Of every step and each of this rank's layers of experts."""
+    samples: list[list[int]]
+    """The indices of the samples that this rank has read, step by step."""
     valid_here: list[int]
     """Valid labels of this rank, step by step."""
     first_gradients: list[Piece]
@@ -225,12 +231,15 @@ class Variant:
 
     optimizer: Literal["adamw", "muon"] = "adamw"
     mask_documents: bool = False
+    batches: BatchSchedule = BATCHES
     as_on_gpus: bool = False
     """See ``gpu_paths`` and ``nccl_semantics``; one process, the reference, never takes them."""
 
 
 PLAIN, MUON_AND_MASKS = Variant(), Variant(optimizer="muon", mask_documents=True)
 AS_ON_GPUS = Variant(mask_documents=True, as_on_gpus=True)
+UNEVEN = Variant(batches=BatchSchedule.parse("0:10 160:2 192:14", seq_len=SEQ_LEN))
+"""Steps of five, one and seven microbatches."""
 
 
 @contextlib.contextmanager
@@ -257,7 +266,7 @@ def make_learner(
     return Learner(
         parts,
         Loader({"tokens": Sequences()}, weights={"tokens": 1}, seed=1, mask_documents=variant.mask_documents),
-        batches=BATCHES,
+        batches=variant.batches,
         microbatch_size=MICROBATCH_SIZE,
         optimizer=OptimizerConfig(
             kind=variant.optimizer,
@@ -292,11 +301,18 @@ def train(
 def _trace(learner: Learner, num_steps: int, *, overlap: bool) -> Trace:
     losses, norms, valid_here = [], [], []
     mtp_losses: list[float] = []
+    statistics: list[float] = []
+    expert_loads: list[Mapping[str, float]] = []
+    samples = []
     first: list[Piece] = []
     batches = vars(Learner)["_read_microbatches"]
     for step in range(1, num_steps + 1):
         valid_here.append(sum(batch.num_valid for batch in batches(learner, step)))
-        result = learner.learn(step, overlap=overlap)
+        with mock.patch.object(Loader, "batch", autospec=True, side_effect=Loader.batch) as read:
+            result = learner.learn(step, overlap=overlap)
+        samples.append([index for call in read.call_args_list for index in call.args[1]])
+        statistics += [result.num_valid, *result.terms.values()]
+        expert_loads += result.expert_loads
         losses.append(result.loss)
         mtp_losses += [loss for name, loss in result.terms.items() if name.startswith("mtp_")]
         norms.append(result.gradient_norm)
@@ -309,6 +325,9 @@ def _trace(learner: Learner, num_steps: int, *, overlap: bool) -> Trace:
         losses=losses,
         mtp_losses=mtp_losses,
         norms=norms,
+        statistics=statistics,
+        expert_loads=expert_loads,
+        samples=samples,
         valid_here=valid_here,
         first_gradients=first,
         held=held,

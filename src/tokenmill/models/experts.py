@@ -371,6 +371,18 @@ class Experts(nn.Module):
         return dict(zip(("least", "most", "entropy"), values, strict=True))
 
 
+@contextlib.contextmanager
+def uncounted(layers: Iterable[Experts]) -> Iterator[None]:
+    """Leave the forward passes of a ``with`` block out of the layers' token counts and router losses."""
+    counters = [counter for layer in layers for counter in (layer.counts, layer.router.losses)]
+    saved_values = [counter.clone() for counter in counters]
+    try:
+        yield
+    finally:
+        for counter, value in zip(counters, saved_values, strict=True):
+            counter.copy_(value)
+
+
 class _SharedExpert(nn.Module):
     """An expert that processes every token. It runs in the routed experts' tensor parallel region."""
 

@@ -47,7 +47,7 @@ from tokenmill.tokens.shards import open_shards
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
-from tokenmill.training.planning.sizing import with_chosen
+from tokenmill.training.planning.sizing import is_open, with_chosen
 from tokenmill.training.planning.spec import resolve_spec
 from tokenmill.training.planning.text_size import estimate_tokens
 from tokenmill.training.samples.skipping import SKIP_OPTIONS
@@ -251,9 +251,9 @@ def run(config: ContinuedConfig, task: Task) -> None:
             hidden_size=read_model(stored).sizes["hidden_size"],
             text_tokens=max(1, _count_tokens([piece.url for piece in task.inputs("tokens")])),
             has_general=_count_tokens([piece.url for piece in task.inputs(_GENERAL)]) > 0,
-            num_ranks=task.world_size,
+            num_ranks=task.job.resources.tasks or task.world_size,  # not what a range of nodes has granted
         )
-        trainer = _with_begun_length(trainer, task)
+        trainer = _with_begun_length(trainer, task, is_batch_chosen=is_open(config.trainer, "batch_size"))
         if task.rank == 0:
             _report_choice(trainer, task)
         train(trainer, task)
@@ -262,12 +262,11 @@ def run(config: ContinuedConfig, task: Task) -> None:
         raise
 
 
-def _with_begun_length(trainer: TrainerConfig, task: Task) -> TrainerConfig:
-    """Return the config with the steps and the warm-up that the training run started with.
+def _with_begun_length(trainer: TrainerConfig, task: Task, *, is_batch_chosen: bool) -> TrainerConfig:
+    """Return the config with the steps, the warm-up and the chosen batch size that the run started with.
 
     The chosen batch size depends on the number of ranks, and the steps and the warm-up depend on the batch
-    size. A run can resume with another batch size, but with another warm-up it would start from the
-    beginning.
+    size. None of them may change when the run moves to other ranks. A batch size that the user has set stays.
     """
     job_folder = JobFolder(task.job_url)
     if not is_job(job_folder.url):
@@ -286,7 +285,11 @@ def _with_begun_length(trainer: TrainerConfig, task: Task) -> TrainerConfig:
         is_same_training = folder is job_folder or is_branch
         if is_same_training or state.step < original["num_steps"]:
             schedule = replace(trainer.schedule, warmup_steps=original["schedule"]["warmup_steps"])
-            return replace(trainer, num_steps=original["num_steps"], schedule=schedule)
+            begun = replace(trainer, num_steps=original["num_steps"], schedule=schedule)
+            batch_size = original["batch_size"]
+            if is_batch_chosen and isinstance(batch_size, int) and batch_size % trainer.microbatch_size == 0:
+                return replace(begun, batch_size=batch_size)
+            return begun
     return trainer
 
 

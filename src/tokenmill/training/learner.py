@@ -18,7 +18,7 @@ A step changes no weights in two cases:
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -45,6 +45,7 @@ from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule
+from tokenmill.training.schedules.microbatches import count_passes, deal_microbatches
 from tokenmill.training.step_clock import StepClock
 from tokenmill.training.streams import Stream
 from tokenmill.training.trainer_config import TrainerConfig
@@ -111,7 +112,7 @@ class Learner:
     Args:
         model: this rank's shard of the model.
         loader: source of batches.
-        batches: batch size schedule. Each size is a whole number of microbatches per data parallel rank.
+        batches: batch size schedule. Each size is a whole number of microbatches.
         microbatch_size: sequences per forward pass.
         optimizer: the optimizer and its hyperparameters.
         schedule: the learning rate schedule.
@@ -142,7 +143,7 @@ class Learner:
         schedule: LearningRateSchedule,
         guard: GuardConfig | None = None,
     ) -> None:
-        batches.check_division(microbatch_size=microbatch_size, dp=model.layout.dp.size)
+        batches.check_division(microbatch_size=microbatch_size)
         self.model = model
         self._loader = loader
         self._batch_schedule = batches
@@ -240,23 +241,31 @@ class Learner:
         )
 
     def _read_microbatches(self, step: int) -> list[Batch]:
-        """Return this rank's microbatches of a step, and start to prefetch those of the next."""
+        """Return this rank's microbatches of a step with their padding, and prefetch those of the next."""
         index_ranges = self._sample_indices(step)
         self._loader.expect(index_ranges)  # nothing has prefetched the first step, so start all its reads now
-        batches = [self.model.local(self._loader.batch(indices)) for indices in index_ranges]
+        whole_batches = [self._loader.batch(indices) for indices in index_ranges]
         self._loader.expect(self._sample_indices(step + 1))
+
+        num_own = len(self._deal(step))
+        batches = [self.model.local(batch) for batch in whole_batches[:num_own]]
+        batch_size = len(self.samples_of(step))
+        dp = self.model.layout.dp
+        num_passes = count_passes(self.model.parallel, batch_size, self._microbatch_size, dp=dp.size)
+        if num_own < num_passes:
+            # Padding repeats real tokens, so that it loads the experts as evenly as other microbatches do.
+            masked = _pad(whole_batches[-1], self._microbatch_size, num_counted=0)
+            batches += [replace(self.model.local(masked), is_padding=True)] * (num_passes - num_own)
         return batches
 
-    def _sample_indices(self, step: int) -> list[range]:
-        """Return the global sample indices of each of this rank's microbatches."""
-        samples = self._batch_schedule.step(step)
+    def _deal(self, step: int) -> list[range]:
+        """Return the global sample indices of each of this rank's microbatches. There may be none."""
         dp = self.model.layout.dp
-        size = self._microbatch_size
-        per_rank = samples.batch_size // dp.size
-        first_sample = self._sample_offset + samples.first_sample + dp.rank * per_rank
-        return [
-            range(first_sample + start, first_sample + start + size) for start in range(0, per_rank, size)
-        ]
+        return deal_microbatches(self.samples_of(step), self._microbatch_size, dp=dp.size, rank=dp.rank)
+
+    def _sample_indices(self, step: int) -> list[range]:
+        """Return the microbatches that this rank reads: its own, or else the step's first as padding."""
+        return self._deal(step) or [self.samples_of(step)[: self._microbatch_size]]
 
     def _count_valid_labels(self, batches: list[Batch]) -> int:
         """Return the number of unmasked labels in the global batch, but at least 1."""
@@ -444,7 +453,8 @@ class Learner:
 
 
 def _all_document_lengths(batches: list[Batch]) -> tuple[int, ...]:
-    document_ids = (batch.documents for batch in batches if batch.documents is not None)
+    counted = (batch for batch in batches if not batch.is_padding)
+    document_ids = (batch.documents for batch in counted if batch.documents is not None)
     return tuple(length for documents in document_ids for length in document_lengths(documents))
 
 

@@ -49,6 +49,8 @@ class Batch:
     """
     mtp_targets: tuple[MTPTargets, ...] = ()
     """The targets of each depth of multi-token prediction. ``ParallelModel.local`` adds them."""
+    is_padding: bool = False
+    """Whether the microbatch only keeps this rank in step with the others. All its labels are masked."""
 
     @property
     def num_valid(self) -> int:

@@ -124,6 +124,11 @@ class ParallelConfig:
         """Sizes of the groups of consecutive ranks that exchange activations in every layer."""
         return tuple(sorted({self.tp, self.tp * self.ep} - {1}))
 
+    @property
+    def rank_multiple(self) -> int:
+        """The number of ranks must be a multiple of this."""
+        return self.pp * self.tp * math.lcm(self.cp, self.ep, self.shard_group_size or 1)
+
     def shard_size(self, mesh: Mesh) -> int:
         """Return the number of ranks over which model state is sharded, or 1 without sharding."""
         if self.sharding_kind == "none":

@@ -27,7 +27,7 @@ from tokenmill.kernels.checking.fast_paths import is_off, is_on, turned_off
 from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.matmuls.wide import passes_wide_check
 from tokenmill.models.attention import BlockWrapper, ForwardContext, WithinDocuments
-from tokenmill.models.experts import Experts
+from tokenmill.models.experts import Experts, uncounted
 from tokenmill.models.parameters import allocate, draw_shards, fill_buffers, initialise, placements, set_dtype
 from tokenmill.models.rope import all_tables
 from tokenmill.models.stage_boundary import StageBoundary
@@ -256,6 +256,11 @@ class ParallelModel:
         return self.layout.everyone.device
 
     @property
+    def parallel(self) -> ParallelConfig:
+        """The parallelism options."""
+        return self._parallel
+
+    @property
     def gathers_updates(self) -> bool:
         """Whether this rank holds full parameters but updates only some of their rows (ZeRO-1, ZeRO-2)."""
         return any(self._resident)
@@ -434,7 +439,8 @@ class ParallelModel:
         """Run the forward and backward passes of a step. The caller must finish reducing ``buckets``.
 
         Args:
-            batches: this rank's slices of the microbatches, all of one size.
+            batches: this rank's slices of the microbatches, all of one size. Every rank has as many, some of
+                which may be padding.
             num_valid: valid labels of the whole step, over all ranks.
             z_loss: as in ``Transformer.loss``.
             objective: replaces the plain cross-entropy, for example to add custom losses to it.
@@ -621,16 +627,36 @@ class _ChunkForward:
         self._z_loss = z_loss
         self._objective = objective
         self._mtp = mtp
+        has_padding = any(batch.is_padding for batch in batches)
+        self._padded_experts = model.experts() if has_padding else []
         self.total = torch.zeros((), dtype=torch.float64, device=model.device)
 
     def __call__(self, received: Tensor | None, microbatch: int) -> Tensor:
         batch = self._batches[microbatch]
+        if not self._padded_experts:
+            return self._forward(received, batch)
+
+        # Routers ignore the labels, so masked labels do not keep padding out of their counts and losses.
+        def set_loss_scale(_: Tensor | None = None) -> None:
+            for layer in self._padded_experts:
+                layer.loss_scale.value = 0.0 if batch.is_padding else 1 / self._num_valid
+
+        set_loss_scale()
+        with uncounted(self._padded_experts if batch.is_padding else ()):
+            output = self._forward(received, batch)
+        # In a pipeline, other microbatches run before this one's backward pass, so set the scale again then.
+        if output.requires_grad:
+            output.register_hook(set_loss_scale)  # type: ignore[no-untyped-call]  # torch's
+        return output
+
+    def _forward(self, received: Tensor | None, batch: Batch) -> Tensor:
         inputs = batch.inputs if received is None else received
         options = self._model.options(len(batch.inputs), batch.documents)
         hidden: Tensor = self._chunk(inputs, **options)
         if not self._chunk.chunk.has_head:
             return hidden
-        if self._objective is None:
+        # Custom losses never see padding, since one that divides by its number of labels would give NaN.
+        if self._objective is None or batch.is_padding:
             loss = self._chunk.loss(hidden, batch.labels, z_loss=self._z_loss)
         else:
             loss = self._objective(self._chunk, hidden, batch, z_loss=self._z_loss)
@@ -639,6 +665,8 @@ class _ChunkForward:
         for name, position_losses in self._chunk.take_own_losses().items():
             if torch.is_grad_enabled():
                 auxiliary_loss = position_losses.sum()
+                if batch.is_padding:
+                    auxiliary_loss = 0 * auxiliary_loss  # all ranks must still report the loss's name
                 totals = self._model.own_losses
                 totals[name] = totals.get(name, 0) + auxiliary_loss.detach().double()
                 loss = loss + auxiliary_loss

@@ -21,7 +21,7 @@ from torch.utils import checkpoint as recomputation
 from tokenmill.base.internals import has_internal
 from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.models.attention import BlockWrapper, ForwardContext
-from tokenmill.models.experts import Experts
+from tokenmill.models.experts import Experts, uncounted
 from tokenmill.training.parallel_config import Recompute
 
 _Context = contextlib.AbstractContextManager[Any]
@@ -167,15 +167,8 @@ def _second_pass(block: _Part, inner: _Context) -> Iterator[None]:
     The first forward pass has already counted these tokens.
     """
     modules = block.modules() if isinstance(block, nn.Module) else ()
-    experts = [module for module in modules if isinstance(module, Experts)]
-    counters = [counter for module in experts for counter in (module.counts, module.router.losses)]
-    saved_values = [counter.clone() for counter in counters]
-    try:
-        with inner:
-            yield
-    finally:
-        for counter, value in zip(counters, saved_values, strict=True):
-            counter.copy_(value)
+    with uncounted(module for module in modules if isinstance(module, Experts)), inner:
+        yield
 
 
 @functools.cache

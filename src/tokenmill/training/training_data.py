@@ -43,6 +43,7 @@ from tokenmill.training.samples.positions import (
     find_order,
     find_shuffle_len,
 )
+from tokenmill.training.schedules.microbatches import count_passes
 from tokenmill.training.schedules.mixture import mixture_stages
 from tokenmill.training.streams import IN_BLOCKS, ShortStream, Stream, TokenStream, build_stream
 from tokenmill.training.trainer_config import TrainerConfig
@@ -324,8 +325,11 @@ def open_data(
     """Open the data, which determines the model, and check that model against the parallel layout."""
     data = TrainingData(config, task, opener)
     dp = config.parallel.mesh(task.world_size).dp
-    microbatch_counts = {stage.batch_size // (config.microbatch_size * dp) for stage in config.batches.stages}
-    check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(microbatch_counts))
+    counts = {
+        count_passes(config.parallel, stage.batch_size, config.microbatch_size, dp=dp)
+        for stage in config.batches.stages
+    }
+    check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(counts))
     return data
 
 

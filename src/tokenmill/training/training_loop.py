@@ -84,7 +84,7 @@ def train(
         hook: called periodically with the model. It does not affect training.
     """
     mesh = config.parallel.mesh(task.world_size)
-    config.batches.check_division(microbatch_size=config.microbatch_size, dp=mesh.dp)
+    config.batches.check_division(microbatch_size=config.microbatch_size)
     task.report_phase("opening the data and connecting the ranks")
     # Open the data before the ranks connect, so that bad input fails early. The exception is a large number
     # of shards in an object store: the ranks connect first, and split the requests for the shards' footers.

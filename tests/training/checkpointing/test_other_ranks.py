@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from training_programs import changed
+from training_programs import MODEL, changed
 from training_runs import Inputs, one, steps
 
 from tokenmill import recipes
@@ -18,6 +18,8 @@ from tokenmill.errors import ConfigError, StorageError
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.training.loader import Loader
+from tokenmill.training.planning.refusal import describe_padding, layout_refusal
+from tokenmill.training.planning.spec import build_spec
 
 
 class Run:
@@ -114,15 +116,9 @@ def test_message_correctly_predicts_whether_changed_training_resumes_or_restarts
 @pytest.mark.parametrize(
     ("name", "settings", "expected"),
     [
-        ("llama-8b", ["resources.tasks=56"], ["config.batch_size=504"]),
-        ("llama-8b", ["resources.tasks=63"], ["resources.tasks=62", "config.batch_size=496"]),
-        (
-            "llama-8b",
-            ["resources.tasks=56", "config.batch_size=0:256 1K:512"],
-            ["config.batch_size=0:252 1000:504"],
-        ),
-        ("llama-1.2b", ["resources.tasks=16", "config.batch_size=96"], ["config.microbatch_size=3"]),
-        ("on-the-fly", ["resources.tasks=3"], ["config.trainer.batch_size=12"]),
+        ("llama-8b", ["resources.tasks=63"], ["resources.tasks=62"]),
+        ("llama-1.2b", ["resources.tasks=15", "config.batch_size=90"], ["config.microbatch_size=3"]),
+        ("on-the-fly", ["config.trainer.batch_size=6"], ["config.trainer.microbatch_size=3"]),
     ],
 )
 def test_refused_rank_count_error_suggests_overrides_that_are_accepted(
@@ -149,3 +145,12 @@ def test_refused_rank_count_error_suggests_overrides_that_are_accepted(
     words = shlex.split(re.split(" to the command", of_run)[0])[1:]
     assert words == [word for each in expected for word in ("--set", f"jobs.train.{each}")]
     assert refusals(options + words[1::2]) == []
+
+
+def test_any_number_of_replicas_is_accepted_and_much_padding_gets_a_warning() -> None:
+    spec = build_spec(changed(batch_size=512, microbatch_size=16), MODEL, is_gpu=True)
+    assert layout_refusal(spec, 56) is None
+    [warning] = describe_padding(spec, 56, "train")
+    assert warning.startswith("43% of the computation is padding")
+    assert warning.endswith("--set train.microbatch_size=2")
+    assert describe_padding(replace(spec, microbatch_size=2), 56, "train") == ()

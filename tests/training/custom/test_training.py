@@ -84,6 +84,19 @@ def test_torch_optimizer_under_fsdp_resumed_on_one_rank_matches_plain_torch(name
     assert_is_plain_torch(tmp_path, inputs, values, 1e-3 if name == "Muon" else 1e-9)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["zero1", "fsdp"])
+@pytest.mark.parametrize("case", ["ideas", "whole"])
+def test_custom_classes_match_plain_torch_on_three_then_five_then_two_replicas(
+    case, layout, tmp_path, inputs
+):
+    values = IDEAS if case == "ideas" else WHOLE
+    divided = values | {"parallel": LAYOUTS[layout], "microbatch_size": 2}  # four microbatches
+    for num_ranks, stop_after in ((3, 1), (5, 1), (2, 0)):
+        succeeded(pool(num_ranks).each(train_with, str(tmp_path), inputs, divided, stop_after, num_ranks))
+    assert_is_plain_torch(tmp_path, inputs, values)
+
+
 @pytest.mark.slow_except("ideas-pp")
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("case", ["ideas", "whole"])

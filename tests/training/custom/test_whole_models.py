@@ -150,6 +150,21 @@ def test_custom_model_on_two_ranks_resumed_on_one_matches_plain_loop(name, layou
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_own_losses_of_custom_model_leave_out_padding_microbatches(layout, tmp_path, inputs):
+    values = {"model": plain(sizes_of(EXAMPLES["multi-token"])), "parallel": LAYOUTS[layout]}
+    values["microbatch_size"] = 4  # two microbatches for three ranks
+    outcomes = succeeded(
+        pool(3).each(tricky_models.allowing, train_with, str(tmp_path), inputs, values, 0, 3)
+    )
+    losses = assert_is_plain(tmp_path / "progress/step-000004", inputs, values)
+    logged = metrics(outcomes[0], tmp_path)[-1]
+    assert [logged[f"loss/{name}"] for name in losses] == pytest.approx(
+        [loss.item() for loss in losses.values()]
+    )
+
+
+@pytest.mark.slow
 def test_looped_custom_model_with_hybrid_sharding_matches_plain_loop(tmp_path, inputs):
     values = {"model": plain(sizes_of(EXAMPLES["looped"])), "microbatch_size": 1}
     values["parallel"] = {"sharding": "parameters", "shard_group_size": 2}

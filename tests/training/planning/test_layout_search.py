@@ -181,14 +181,21 @@ def test_llama_8b_on_eight_gpus_needs_recomputation_or_tensor_parallelism() -> N
         replace(ASKED, microbatch_size=3),
         replace(ASKED, seq_len=8194, parallel=ParallelConfig(cp=2)),
         replace(ASKED, parallel=ParallelConfig(ep=2)),
-        replace(
-            ASKED, batch_size=2, parallel=ParallelConfig(pp=4, pipeline="interleaved", chunks_per_rank=2)
-        ),
     ],
 )
 def test_layout_with_indivisible_sizes_is_refused(wrong: TrainingLayout) -> None:
     assert layout_error(ASKED) is None
     assert layout_error(wrong) is not None
+
+
+def test_uneven_layout_is_planned_with_the_microbatches_of_its_busiest_rank() -> None:
+    uneven = replace(ASKED, world_size=56, batch_size=512)
+    full = replace(uneven, batch_size=560)
+    assert layout_error(uneven) is None
+    assert memory_of(uneven) == memory_of(full)
+    uneven_speed, full_speed = (speed_of(layout, load_hardware("h100")) for layout in (uneven, full))
+    assert uneven_speed.step_seconds == full_speed.step_seconds
+    assert uneven_speed.tokens_per_second == pytest.approx(full_speed.tokens_per_second * 512 / 560)
 
 
 def test_step_time_estimate_on_ideal_hardware_is_flops_over_peak() -> None:

@@ -57,11 +57,12 @@ def test_batch_size_stage_shorter_than_one_step_is_skipped() -> None:
     assert [subject.step(number).batch_size for number in (1, 2, 3)] == [10, 40, 40]
 
 
-def test_every_scheduled_batch_size_must_be_divisible_by_microbatch_size_times_dp() -> None:
+def test_every_scheduled_batch_size_must_be_divisible_by_microbatch_size() -> None:
     subject = BatchSchedule.parse("0:8 1K:12", seq_len=8)
-    subject.check_division(microbatch_size=2, dp=2)
-    with pytest.raises(ConfigError, match=r"from 1000 tokens on\n  expected: .*= 4 · 2 = 8\n  got: 12"):
-        subject.check_division(microbatch_size=4, dp=2)
+    subject.check_division(microbatch_size=4)
+    with pytest.raises(ConfigError, match=r"from 1000 tokens on\n  expected: .*= 8\n  got: 12") as refusal:
+        subject.check_division(microbatch_size=8)
+    assert refusal.value.fix.endswith("microbatch_size=4")
 
 
 @pytest.mark.parametrize("text", ["", "0:", "x:4", "0:4,1K:8", "0:4 1X:8", "0:4 -1:8", ":4", "0:4.5"])

@@ -8,9 +8,8 @@ Every config and number of ranks has its own job folder, so a changed job would 
 ``tokenmill run`` continues an earlier run only if it has the same inputs and options, with these exceptions:
 
 - ``num_steps`` may change.
-- An unfinished run that moves to another number of ranks may change its batch size, which has to divide among
-  the ranks. Its checkpoints list the folders that it came through, so that it can later return to one of
-  them.
+- An unfinished run that moves to another number of ranks may change its batch size. Its checkpoints list the
+  folders that it came through, so that it can later return to one of them.
 - A run that skips other steps continues from the last checkpoint before the first such step.
 
 ``tokenmill resume`` continues after any change, and names the checkpoint itself (see ``resumed``).

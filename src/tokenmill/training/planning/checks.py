@@ -38,7 +38,7 @@ from tokenmill.training.mtp_options import check_mtp_weight
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
 from tokenmill.training.optimization.table import check_optimizer
 from tokenmill.training.planning.duration import describe_unused_budget
-from tokenmill.training.planning.refusal import layout_refusal
+from tokenmill.training.planning.refusal import describe_padding, layout_refusal
 from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.sizing import is_open
 from tokenmill.training.planning.spec import resolve_spec
@@ -182,6 +182,7 @@ def check_training(
         warnings += _check_rules(config, spec.model, prefix, has_new_tokens=has_new_tokens)
     if start is not None and not _extends_positions(spec.model, start):
         warnings += _describe_long_sequences(start, config.seq_len, prefix)
+    warnings += describe_padding(spec, request.num_tasks, prefix)
     return Findings(warnings=warnings, refusal=layout_refusal(spec, request.num_tasks, key=key))
 
 

@@ -353,6 +353,8 @@ class _Estimator:
             ("time of the run", _seconds(run["seconds"])),
             ("GPU-hours" if asked.division.is_gpu else "rank-hours", _number(run["rank_hours"])),
         ]
+        if padding_share := asked.division.padding_share:
+            rows.append(("padding among the microbatches", _percent(padding_share)))
         rows += [("note", note) for note in self._speed_notes(asked.division)]
         title = f"speed on {self._hardware.name}, estimated"
         return EstimateTable(title=title, columns=("what", "number"), rows=tuple(rows))

@@ -9,7 +9,7 @@ search narrows down in steps, since simulating a pipeline is slow:
 
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -18,6 +18,8 @@ from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.parallel_config import ParallelConfig, Recompute, ShardingKind, check
 from tokenmill.training.planning.memory import StageMemory, TrainingLayout, memory_of, worst
 from tokenmill.training.planning.speed import Speed, speed_of
+from tokenmill.training.schedules.batch import BatchSchedule
+from tokenmill.training.schedules.microbatches import select_efficient_sizes
 
 Pipeline = Literal["1f1b", "afab", "interleaved", "breadth-first"]
 
@@ -55,16 +57,8 @@ def layout_error(division: TrainingLayout) -> ConfigError | None:
     """Return the error for the divisibility rule that a layout violates, or None if it is valid."""
     try:
         _check_mesh(division)
-        unit = division.microbatch_size * division.mesh.dp
-        if division.batch_size % unit:
-            raise ConfigError(
-                "a batch size does not divide into microbatches",
-                where="batch_size",
-                expected=f"a multiple of microbatch_size · dp = {unit}",
-                got=str(division.batch_size),
-                fix=f"--set jobs.JOB.config.batch_size={max(1, division.batch_size // unit) * unit}, or "
-                "change microbatch_size or the number of ranks",
-            )
+        batches = BatchSchedule.parse(division.batch_size, seq_len=division.seq_len)
+        batches.check_division(microbatch_size=division.microbatch_size)
         assert division.schedule.num_ranks == division.parallel.pp  # building the schedule checks it
     except ConfigError as error:
         return error
@@ -102,7 +96,7 @@ def propose(
     ranked = []
     for layout in candidates(asked, hardware, most_bytes):
         speed = speed_of(layout, hardware, simulated=False)
-        ranked.append((_slowness(speed), _complexity(layout), layout))
+        ranked.append((_slowness(layout, speed), _complexity(layout), layout))
     ranked.sort(key=lambda entry: entry[:2])  # layouts themselves cannot be compared
 
     # Simulate the best ones that fit, and rank them again.
@@ -112,13 +106,20 @@ def propose(
             fitting.append(estimate_layout(layout, hardware))
         if len(fitting) >= _MAX_SIMULATED:
             break
-    fitting.sort(key=lambda estimate: (_slowness(estimate.speed), _complexity(estimate.division)))
+    fitting.sort(
+        key=lambda estimate: (_slowness(estimate.division, estimate.speed), _complexity(estimate.division))
+    )
     return _best_per_mesh(fitting)[:number]
 
 
-def _slowness(speed: Speed) -> float:
-    """Return a sort key that puts faster layouts first. If speed is unknown, it is the bubble."""
-    return speed.bubble if speed.tokens_per_second is None else -speed.tokens_per_second
+def _slowness(layout: TrainingLayout, speed: Speed) -> float:
+    """Return a sort key that puts faster layouts first.
+
+    If speed is unknown, it is the share of time that is lost to the bubble and to padding.
+    """
+    if speed.tokens_per_second is None:
+        return speed.bubble + (1 - speed.bubble) * layout.padding_share
+    return -speed.tokens_per_second
 
 
 def _complexity(layout: TrainingLayout) -> tuple[float, ...]:
@@ -160,22 +161,17 @@ def candidates(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> 
                 yield from _variants(layout, microbatch_sizes)
 
 
-def _variants(layout: TrainingLayout, sizes: Iterable[int]) -> Iterator[TrainingLayout]:
-    """Yield the layout with every valid microbatch size and recomputation mode."""
+def _variants(layout: TrainingLayout, sizes: Sequence[int]) -> Iterator[TrainingLayout]:
+    """Yield the layout with every efficient microbatch size and every recomputation mode."""
     parallel = layout.parallel
     recomputes = ("none", "full") if parallel.compile or layout.model.is_whole else _RECOMPUTES
-    for size in sizes:
-        num_microbatches, remainder = divmod(layout.batch_size, size * layout.mesh.dp)
-        if remainder or not 0 < num_microbatches <= _MAX_MICROBATCHES:
-            continue
-        if parallel.pipeline == "interleaved" and num_microbatches % parallel.pp:
+    for size in select_efficient_sizes(parallel, [layout.batch_size], sizes, dp=layout.mesh.dp):
+        sized = replace(layout, microbatch_size=size)
+        # The layout that is chosen for a budget enters the identity of jobs, and has never had padding.
+        if sized.num_microbatches > _MAX_MICROBATCHES or (layout.is_budgeted and sized.padding_share):
             continue
         for recompute in recomputes:
-            yield replace(
-                layout,
-                microbatch_size=size,
-                parallel=replace(parallel, recompute=recompute, recompute_layers=0),
-            )
+            yield replace(sized, parallel=replace(parallel, recompute=recompute, recompute_layers=0))
 
 
 def _meshes(asked: TrainingLayout, hardware: Hardware) -> Iterator[ParallelConfig]:
@@ -269,4 +265,4 @@ def remedies(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> li
         estimate = estimate_layout(layout, hardware)
         if estimate.total_bytes <= most_bytes:
             changes.append(LayoutChange(text=text, judged=estimate))
-    return sorted(changes, key=lambda remedy: _slowness(remedy.judged.speed))
+    return sorted(changes, key=lambda remedy: _slowness(remedy.judged.division, remedy.judged.speed))

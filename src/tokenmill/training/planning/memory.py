@@ -48,6 +48,7 @@ from tokenmill.training.planning.model_states import (
     muon_update_bytes,
     unit_bytes,
 )
+from tokenmill.training.schedules.microbatches import count_passes, padding_share
 
 MAX_TAPE_SHARE = 0.75
 """Share of the host's free memory that the tensors recorded by the first-step check may take.
@@ -99,8 +100,13 @@ class TrainingLayout:
 
     @property
     def num_microbatches(self) -> int:
-        """Microbatches per rank and step."""
-        return self.batch_size // (self.microbatch_size * self.mesh.dp)
+        """Microbatches per rank and step, including padding."""
+        return count_passes(self.parallel, self.batch_size, self.microbatch_size, dp=self.mesh.dp)
+
+    @property
+    def padding_share(self) -> float:
+        """The share of all ranks' microbatches that are padding."""
+        return padding_share(self.parallel, self.batch_size, self.microbatch_size, dp=self.mesh.dp)
 
     @functools.cached_property
     def load(self) -> LocalMicrobatch:

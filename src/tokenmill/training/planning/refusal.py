@@ -1,15 +1,17 @@
 """Explain why a training job's batch or layout does not fit its ranks, and suggest options that do.
 
-``tokenmill plan`` and the checks before submission use this to report the error before the job starts.
+``tokenmill plan`` and the checks before submission use this to report the error before the job starts. They
+also warn if the ranks would spend much of their time on padding.
 """
 
-import contextlib
-import math
-
 from tokenmill.errors import ConfigError
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.training.parallel_config import ParallelConfig, check
 from tokenmill.training.planning.spec import TrainingSpec
 from tokenmill.training.schedules.batch import BatchSchedule
+from tokenmill.training.schedules.microbatches import count_passes, padding_share, select_efficient_sizes
+
+_MAX_QUIET_PADDING_SHARE = 0.2
 
 
 def layout_refusal(spec: TrainingSpec, num_ranks: int, *, key: str = "config") -> ConfigError | None:
@@ -35,51 +37,63 @@ def layout_refusal(spec: TrainingSpec, num_ranks: int, *, key: str = "config") -
     return ConfigError(error.what, where=error.where, expected=error.expected, got=error.got, fix=fix)
 
 
+def describe_padding(spec: TrainingSpec, num_ranks: int, prefix: str) -> tuple[str, ...]:
+    """Return a warning if much of a valid layout's work is padding, at the last batch size.
+
+    ``prefix`` precedes the name of an option in the suggested ``--set``.
+    """
+    parallel = spec.parallel
+    if _error(parallel, spec.batches, spec.microbatch_size, num_ranks) is not None:
+        return ()
+    dp = parallel.mesh(num_ranks).dp
+    batch_size = spec.batches.stages[-1].batch_size
+    share = padding_share(parallel, batch_size, spec.microbatch_size, dp=dp)
+    if share <= _MAX_QUIET_PADDING_SHARE:
+        return ()
+    advice = "Fewer ranks would be as fast"
+    size = _choose_microbatch_size(spec, dp)
+    if padding_share(parallel, batch_size, size, dp=dp) < share:
+        advice = f"Smaller microbatches train the same model with less: --set {prefix}.microbatch_size={size}"
+    return (
+        f"{share:.0%} of the computation is padding, since a batch of {batch_size} in microbatches of "
+        f"{spec.microbatch_size} does not fill the passes of {counted(dp, 'data parallel rank')}. {advice}",
+    )
+
+
+def _choose_microbatch_size(spec: TrainingSpec, dp: int) -> int:
+    """Return the largest microbatch size, up to the job's own, that divides and needs little padding."""
+    batch_sizes = [stage.batch_size for stage in spec.batches.stages]
+    sizes = range(1, spec.microbatch_size + 1)
+    return max(select_efficient_sizes(spec.parallel, batch_sizes, sizes, dp=dp))
+
+
 def _error(
     parallel: ParallelConfig, batches: BatchSchedule, microbatch_size: int, num_ranks: int
 ) -> ConfigError | None:
-    """Return the error if the batches cannot be divided over these ranks and microbatches, or None."""
+    """Return the error if the layout does not suit the ranks, or the microbatch size the batches, or None."""
     try:
         dp = parallel.mesh(num_ranks).dp
-        batches.check_division(microbatch_size=microbatch_size, dp=dp)
+        batches.check_division(microbatch_size=microbatch_size)
         for stage in batches.stages:
-            parallel.schedule(stage.batch_size // (microbatch_size * dp))
+            parallel.schedule(count_passes(parallel, stage.batch_size, microbatch_size, dp=dp))
     except ConfigError as error:
         return error
     return None
 
 
 def _find_overrides(spec: TrainingSpec, num_ranks: int, key: str) -> list[str]:
-    """Return overrides with which the batches divide over the ranks, or [] if none are found.
-
-    A smaller microbatch is tried before another batch size, since it does not change what the model learns.
-    """
+    """Return overrides of the ranks and the microbatch size that make the layout valid, or [] if none do."""
     parallel = spec.parallel
-    batches = spec.batches
-    microbatch_size = spec.microbatch_size
 
     # Use the most ranks that the layout can fill.
-    usable_ranks = next((count for count in range(num_ranks, 0, -1) if _fills(parallel, count)), 0)
+    usable_ranks = num_ranks - num_ranks % parallel.rank_multiple
     if not usable_ranks:
         return []
     overrides = [f"resources.tasks={usable_ranks}"] if usable_ranks != num_ranks else []
+    if _error(parallel, spec.batches, spec.microbatch_size, usable_ranks) is None:
+        return overrides
 
-    # Try the current microbatch size and smaller ones.
-    common_divisor = math.gcd(*(stage.batch_size for stage in batches.stages))
-    for size in range(min(microbatch_size, common_divisor), 0, -1):
-        if _error(parallel, batches, size, usable_ranks) is None:
-            return overrides if size == microbatch_size else [*overrides, f"{key}.microbatch_size={size}"]
-
-    # Round the batch sizes.
-    for multiple in (1, parallel.pp):  # some schedules take microbatches in groups of pp
-        rounded = batches.rounded(microbatch_size * parallel.mesh(usable_ranks).dp * multiple)
-        if _error(parallel, rounded, microbatch_size, usable_ranks) is None:
-            return [*overrides, f"{key}.batch_size={rounded.argument()}"]
+    size = _choose_microbatch_size(spec, parallel.mesh(usable_ranks).dp)
+    if _error(parallel, spec.batches, size, usable_ranks) is None:
+        return [*overrides, f"{key}.microbatch_size={size}"]
     return []
-
-
-def _fills(parallel: ParallelConfig, num_ranks: int) -> bool:
-    """Return whether a parallel layout uses exactly this number of ranks."""
-    with contextlib.suppress(ConfigError):
-        return parallel.mesh(num_ranks).world_size == num_ranks
-    return False

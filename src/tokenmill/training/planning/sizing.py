@@ -10,7 +10,6 @@ the result is stored, so later jobs depend on the file and not on the machine. T
 """
 
 import contextlib
-import math
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -42,6 +41,7 @@ from tokenmill.training.planning.size_choice import (
     stored_size,
 )
 from tokenmill.training.planning.sizing_config import SizingConfig
+from tokenmill.training.schedules.microbatches import select_efficient_sizes
 from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_FIELDS, SIZED_SECTIONS, TrainerConfig
 
 INPUT = SIZE_INPUT
@@ -277,13 +277,16 @@ def _drop_unsuited(chosen: Mapping[str, Any], config: TrainerConfig) -> Mapping[
 
 
 def _with_dividing_microbatch(config: TrainerConfig, num_ranks: int) -> TrainerConfig:
-    """Lower the microbatch size until it divides each rank's batch.
+    """Lower the microbatch size until it divides the batch and needs little padding.
 
     The user may have set another batch size or layout than the microbatch size was chosen for.
     """
     dp = config.parallel.mesh(num_ranks).dp
-    local_batch_sizes = (max(1, stage.batch_size // dp) for stage in config.batches.stages)
-    return replace(config, microbatch_size=math.gcd(config.microbatch_size, *local_batch_sizes))
+    batch_sizes = [stage.batch_size for stage in config.batches.stages]
+    chosen = config.microbatch_size
+    divisors = [size for size in range(1, chosen + 1) if chosen % size == 0]
+    sizes = select_efficient_sizes(config.parallel, batch_sizes, divisors, dp=dp)
+    return replace(config, microbatch_size=max(sizes))
 
 
 def is_open(config: TrainerConfig, key: str) -> bool:

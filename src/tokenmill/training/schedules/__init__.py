@@ -1,1 +1,4 @@
-"""Schedules of batch size, learning rate and data mixture: pure functions of consumed tokens."""
+"""Schedules of batch size, learning rate and data mixture: pure functions of consumed tokens.
+
+``microbatches`` deals each batch among the data parallel ranks.
+"""

@@ -8,8 +8,8 @@ other batch sizes, starts at the first sample that the parent has not read.
 """
 
 import itertools
+import math
 import re
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
@@ -116,38 +116,24 @@ class BatchSchedule:
         """
         return " ".join(f"{stage.first_token}:{stage.batch_size}" for stage in self.stages)
 
-    def check_division(self, *, microbatch_size: int, dp: int) -> None:
-        """Check that every batch splits into whole microbatches, equally many on each of ``dp`` ranks.
+    def check_division(self, *, microbatch_size: int) -> None:
+        """Check that every batch splits into whole microbatches.
 
         Raises:
             ConfigError: a size does not divide.
         """
-        unit = microbatch_size * dp
+        common_divisor = math.gcd(*(stage.batch_size for stage in self.stages))
         for stage in self.stages:
-            if stage.batch_size % unit:
+            if stage.batch_size % microbatch_size:
                 beginning = f" from {stage.first_token} tokens on" if len(self.stages) > 1 else ""
+                smaller = max(size for size in range(1, microbatch_size) if common_divisor % size == 0)
                 raise ConfigError(
                     "a batch size does not divide into microbatches",
                     where=f"batch_size{beginning}",
-                    expected=f"a multiple of microbatch_size · dp = {microbatch_size} · {dp} = {unit}",
+                    expected=f"a multiple of microbatch_size = {microbatch_size}",
                     got=str(stage.batch_size),
-                    fix=f"--set jobs.JOB.config.batch_size={self.rounded(unit).argument()}, or "
-                    "change microbatch_size or the number of data parallel ranks",
+                    fix=f"--set jobs.JOB.config.microbatch_size={smaller}",
                 )
-
-    def rounded(self, unit: int) -> "BatchSchedule":
-        """Return the schedule with every size rounded down to a multiple of ``unit``, but not to zero."""
-        stages = (replace(stage, batch_size=max(1, stage.batch_size // unit) * unit) for stage in self.stages)
-        return replace(self, stages=tuple(stages))
-
-    def argument(self) -> str:
-        """Return the schedule as a value of ``batch_size`` for a shell command, quoted if needed.
-
-        >>> [BatchSchedule.parse(text, seq_len=100).rounded(3).argument() for text in (8, "0:2 1K:8")]
-        ['6', "'0:3 1000:6'"]
-        """
-        has_several_stages = len(self.stages) > 1
-        return shlex.quote(self.text()) if has_several_stages else str(self.stages[0].batch_size)
 
     @property
     def begun_after(self) -> dict[str, int]:
