@@ -153,7 +153,7 @@ class DriverWatch:
             mark_substitute(self._run_url)
         self._submitted_at.append(self._clock())
         self._postpone()
-        command = python_command("-m", "tokenmill.cli", "drive", self._run_url)
+        command = python_command("-m", "tokenmill.cli", "drive", self._run_url, "--quiet")
         command += ["--controller", "job", "--detach", TRUST_OPTION]  # this job runs the run's code already
         self._submitter = subprocess.Popen(command, stdin=subprocess.DEVNULL), driver
 
