@@ -110,7 +110,7 @@ def _submission(job_id: int, options: Options, script: str, tasks: list[int], th
         kill_invalid=options["kill-on-invalid-dep"] == "yes",
         partition=options["partition"] or settings().partitions[0],
         num_tasks=options.number("ntasks", 0),
-        num_nodes=options.number("nodes", 1),
+        num_nodes=_count_granted_nodes(options),
         cpus=options.number("cpus-per-task", 0),
         time_seconds=clock(options["time"], settings().minute_seconds),
         signal=options["signal"],
@@ -118,6 +118,14 @@ def _submission(job_id: int, options: Options, script: str, tasks: list[int], th
         comment=options["comment"],
         user=getpass.getuser(),
     )
+
+
+def _count_granted_nodes(options: Options) -> int:
+    """Nodes of a job; for a range, as many as the cluster has."""
+    lower, is_range, upper = options["nodes"].partition("-")
+    if not is_range:
+        return options.number("nodes", 1)
+    return max(int(lower), min(int(upper), settings().num_nodes))
 
 
 def _exported(text: str) -> dict[str, str]:

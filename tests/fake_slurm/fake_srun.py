@@ -16,8 +16,9 @@ from fake_queue import FakeError, state_folder
 KILL_WAIT_SECONDS = 2.0
 
 
-def environment(rank: int, num_tasks: int, num_nodes: int, step: int) -> dict[str, str]:
+def environment(rank: int, num_tasks: int, nodes: Sequence[str], step: int) -> dict[str, str]:
     """Variables of one rank; ranks are laid on nodes in blocks."""
+    num_nodes = len(nodes)
     per_node = -(-num_tasks // num_nodes)
     node = rank // per_node
     mates = [str(r) for r in range(num_tasks) if r // per_node == node]
@@ -32,7 +33,7 @@ def environment(rank: int, num_tasks: int, num_nodes: int, step: int) -> dict[st
         "SLURM_STEP_NUM_TASKS": num_tasks,
         "SLURM_STEP_NUM_NODES": num_nodes,
         "SLURM_GTIDS": ",".join(mates),
-        "SLURMD_NODENAME": f"n{node + 1}",
+        "SLURMD_NODENAME": nodes[node],
         "SLURM_LAUNCH_NODE_IPADDR": "127.0.0.1",
     }
     return dict(os.environ) | {key: str(value) for key, value in values.items()}
@@ -49,10 +50,13 @@ class Step:
         self.mark.parent.mkdir(parents=True, exist_ok=True)
         number = sum(1 for _ in self.mark.parent.glob("*"))
         self.mark.touch()
+        nodes = options.listed("nodelist")
+        if len(nodes) != num_nodes:
+            nodes = [f"n{node + 1}" for node in range(num_nodes)]
         self.ranks = [
             subprocess.Popen(
                 options.words,
-                env=environment(rank, num_tasks, num_nodes, number),
+                env=environment(rank, num_tasks, nodes, number),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE if options["label"] else self._file("output", rank),
                 stderr=self._file("error", rank) or (subprocess.STDOUT if options["output"] else None),

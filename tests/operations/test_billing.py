@@ -130,6 +130,17 @@ def test_bill_includes_requeues_and_controller_jobs_split_by_account(lab: Lab) -
         assert "controllers" in text
 
 
+def test_range_of_nodes_is_billed_for_the_nodes_that_it_has_got(lab: Lab) -> None:
+    intent = lab.submit("a", 1, NODE) / "intent.json"  # for the lower end: one node with two ranks
+    intent.write_text(json.dumps(json.loads(intent.read_text()) | {"max_nodes": 4}))
+    for first_hour, num_ranks in enumerate([6, 4]):
+        lab.work("1", 0, first_hour, 1)
+        lab.attempts["a"][-1]["world_size"] = num_ranks
+    assert lab.bill()["gpu_hours"] == 6 + 4  # sacct has no line yet
+    lab.lines.append("1|tokenmill-a-00000001-c0|COMPLETED|lab|normal|7200|billing=60,cpu=24,node=3")
+    assert lab.bill(after=10**4)["gpu_hours"] == 2 * 6
+
+
 def test_bill_without_recorded_quotes_is_estimated_from_task_usage(lab: Lab) -> None:
     lab.submit("a", 1)
     lab.submit("b", 2)  # sacct has forgotten it

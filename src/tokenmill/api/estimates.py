@@ -35,6 +35,7 @@ from tokenmill.executors.planning.estimate import (
     problem_text,
 )
 from tokenmill.executors.planning.idle_gpus import check_gpus_per_task
+from tokenmill.executors.planning.node_range import with_both_ends
 from tokenmill.executors.sites.conflicts import describe_conflicts
 from tokenmill.operations.billing.planned import check_hours
 from tokenmill.operations.planning.needs import estimate_needs
@@ -114,10 +115,22 @@ def estimate_jobs(
         if job.name in skipped or not is_planned(function):
             continue
         request = functools.partial(_request, recipe, job, hardware, origins, ranks_per_node.get(job.name, 0))
-        if estimate := estimate_job(function, build(cls, job.config, job.name), request):
+        if estimate := _estimate_whole_range(function, build(cls, job.config, job.name), job, request):
             warning = choose_hardware(recipe, job, hardware).warning if estimate.hardware else ""
             by_job[job.name] = replace(estimate, hardware_warning=warning)
     return by_job
+
+
+def _estimate_whole_range(
+    function: Callable[..., None], config: Any, job: Job, request: Callable[[], EstimateRequest]
+) -> JobEstimate | None:
+    """Estimate a job. If it has a range of nodes, also estimate the range's upper end."""
+    lower = estimate_job(function, config, request)
+    if lower is None or lower.error or not job.resources.max_nodes:
+        return lower
+    max_ranks = job.resources.rank_counts[-1]
+    upper = estimate_job(function, config, lambda: replace(request(), num_tasks=max_ranks))
+    return with_both_ends(job.resources, lower, upper or lower)
 
 
 def list_hardware_warnings(estimates: Mapping[str, JobEstimate]) -> list[str]:

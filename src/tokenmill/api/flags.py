@@ -10,7 +10,13 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from tokenmill.api.options import Output, print_warning
-from tokenmill.api.placement import PlacementOptions, make_executor, read_header_nodes, site_of
+from tokenmill.api.placement import (
+    PlacementOptions,
+    make_executor,
+    read_header_nodes,
+    read_node_range,
+    site_of,
+)
 from tokenmill.base import system
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
@@ -69,6 +75,8 @@ def resolve_flags(
             nodes = replace(nodes, allocation=read_header_nodes(placement, site))
         elif wants_filling(flags):
             nodes = replace(nodes, allocation=_measure_allocation(executor, is_plan=is_plan))
+        if nodes.allocation:
+            nodes = replace(nodes, node_range=read_node_range(placement))
         if "time" in names and not executor.queues:
             print_warning(
                 "warning: --time is SLURM's time limit, and has no effect without SLURM. --partition NAME or "

@@ -381,6 +381,13 @@ def read_header_nodes(placement: PlacementOptions, site: Site) -> list[Allocated
     return [AllocatedNode(gpus=wanted.gpus, memory_bytes=wanted.memory_bytes or 0)] * wanted.num_nodes
 
 
+def read_node_range(placement: PlacementOptions) -> tuple[int, int] | None:
+    """Return the ends of the range of nodes that the batch script has asked SLURM for, if it has."""
+    from tokenmill.backends.slurm.header import node_range  # deferred: a local run needs no SLURM code
+
+    return node_range.find_node_range(placement.batch_script or "", placement.sbatch_args or "")
+
+
 def load_gpu_site(placement: PlacementOptions) -> Site | None:
     """Return the placement's site, with the partition, constraint and GPU type of its batch script."""
     if placement.executor != "allocation" or not placement.batch_script:

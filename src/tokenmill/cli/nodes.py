@@ -44,7 +44,7 @@ def nodes(
             "--exclude",
             metavar="NODES",
             help="Avoid these nodes too, such as gpu[03,07]. A running multi-node job leaves them if it "
-            "has spare nodes.",
+            "can do without them.",
         ),
     ] = None,
     clear: Annotated[

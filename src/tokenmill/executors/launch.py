@@ -212,6 +212,8 @@ def record_intent(
     }
     if launch.allocation:
         intent["allocation"] = launch.allocation
+    if launch.asked.max_nodes:
+        intent["max_nodes"] = launch.asked.max_nodes
     if not isinstance(executor, str):
         intent["queues"] = executor.queues
     storage.write_atomic(storage.join(launch.url, "intent.json"), storage.dump_json(intent, indent=1))

@@ -238,6 +238,10 @@ class UsageTracker:
         """
         return self._tally.list_spans(list(map(AttemptRecord, self.running)), alive=self._alive)
 
+    def measure_mean_ranks(self, launch: str) -> float:
+        """Return the ranks of a gang's attempts in a launch, averaged over time, or 0 if none has run."""
+        return self._tally.measure_mean_ranks(launch, list(map(AttemptRecord, self.running)))
+
     def _read_heartbeats(self, launch: str) -> None:
         """Count the heartbeats of a launch's tasks that have not ended.
 
@@ -290,6 +294,7 @@ class _Tally:
         self._last: dict[_TaskKey, tuple[int, float]] = {}  # the shard and its seconds at the last heartbeat
         self._weights: dict[_TaskKey, int] = {}  # the number of ranks that a task's record represents
         self._lives: _Lives = {}
+        self._gang_seconds: dict[tuple[str, int], float] = defaultdict(float)  # by launch and world size
 
     def add(self, record: AttemptRecord) -> None:
         """Count an attempt that has ended."""
@@ -297,6 +302,7 @@ class _Tally:
         seconds = max(0.0, record.seconds or 0.0)  # a clock may have been set back
         if not record.rank:
             self._outcomes[outcome] += 1
+            self._gang_seconds[record.launch, record.world_size] += seconds
             if outcome in ("error", "forgiven", "lost"):
                 self._failures[record.kind or "error"] += 1
         key = _key(record)
@@ -322,6 +328,19 @@ class _Tally:
             uptime = self._uptimes.get(key, 0.0) if num_lives[key] == 1 else 0.0
             spans.append((key[0], scheduler_id, start, max(end, start + uptime)))
         return spans
+
+    def measure_mean_ranks(self, launch: str, running: Sequence[AttemptRecord]) -> float:
+        """Return the ranks of a launch's attempts, averaged over time, or 0 if none has run."""
+        periods = [
+            (size, seconds) for (token, size), seconds in self._gang_seconds.items() if token == launch
+        ]
+        periods += [
+            (record.world_size, self._elapsed(record, time.time()))
+            for record in running
+            if record.launch == launch and not record.rank
+        ]
+        total_seconds = sum(seconds for _, seconds in periods)
+        return sum(size * seconds for size, seconds in periods) / total_seconds if total_seconds else 0.0
 
     def add_heartbeat(self, launch: str, heartbeat: Mapping[str, Any]) -> None:
         """Count a task's heartbeat."""

@@ -54,8 +54,11 @@ def make_bill(
         else:
             line = ()
             seconds = _count_controller_seconds(run_url, token)
-        estimate = [(quote.account, quote.charge(seconds)) for quote in submission.quotes if seconds]
-        accounted = _charge_accounted(submission, records.usage_factors)
+        job_trackers = [trackers[name] for name in submission.jobs if name in trackers]
+        growth = _measure_growth(token, job_trackers) if submission.quotes else None
+        quotes = submission.quotes if seconds else ()
+        estimate = [(quote.account, quote.charge(seconds * (growth or 1.0))) for quote in quotes]
+        accounted = _charge_accounted(submission, records.usage_factors, has_range=growth is not None)
         # Trust the accounting if it is final or recent. Otherwise use the estimate if that is higher.
         is_current = submission.is_final or (
             accounted and time.time() - submission.accounted_at < PAUSE_SECONDS
@@ -155,7 +158,22 @@ def _group_jobs(submissions: Iterable[BilledSubmission], order: list[str]) -> di
     return {name: tuple(other for other in names if other in linked_jobs[name]) for name in names}
 
 
-def _charge_accounted(submission: BilledSubmission, usage_factors: Mapping[str, float]) -> _Charges:
+def _measure_growth(token: str, trackers: Iterable[UsageTracker]) -> float | None:
+    """Return a submission's mean size relative to its quote, or None if it has asked for no range of nodes.
+
+    The quote is for the lower end of the range.
+    """
+    for job_tracker in trackers:
+        for tracker in (job_tracker, *job_tracker.replaced):
+            intent = tracker.folder.intent(token)
+            if intent.get("max_nodes"):
+                return max(1.0, tracker.measure_mean_ranks(token) / int(intent["num_tasks"]))
+    return None
+
+
+def _charge_accounted(
+    submission: BilledSubmission, usage_factors: Mapping[str, float], *, has_range: bool
+) -> _Charges:
     """Return the charges for the times that SLURM's accounting has reported for a submission."""
     if not submission.accounted:
         return []
@@ -165,7 +183,8 @@ def _charge_accounted(submission: BilledSubmission, usage_factors: Mapping[str, 
         quote = dict(enumerate(submission.quotes)).get(accounted.component, Quote())
         tres = parse_tres(accounted.tres)
         if GPU not in tres and not quote.has_gpu_accounting:  # sacct omits the GPUs, so use the quote's
-            tres = {name: count for name, count in quote.tres.items() if name.startswith(GPU)} | tres
+            growth = tres["node"] / quote.tres["node"] if has_range and quote.tres else 1.0
+            tres = {name: count * growth for name, count in quote.tres.items() if name.startswith(GPU)} | tres
         for name in quote.tres.keys() - tres.keys():
             if name.startswith(f"{GPU}:"):  # SLURM often counts GPUs, but not their types
                 tres[name] = tres.get(GPU, 0.0)

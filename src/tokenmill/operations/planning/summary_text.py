@@ -49,6 +49,7 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
         for index, text in enumerate(_describe_time(summary, recipe)):
             lines += _wrap("" if index else "time", text, 1)
         lines += _wrap("on", summary.runs_on, 2)
+        lines += _wrap("nodes", summary.node_range, 2)
         if summary.groups:
             lines += _wrap("queue", _describe_groups(summary), 1)
         lines += _wrap("repeats", summary.repeats, 2)

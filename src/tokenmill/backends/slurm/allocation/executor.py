@@ -36,6 +36,7 @@ from tokenmill.backends.slurm.header.request import read_request
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.backends.slurm.sharing.room import NodeShare, place_tasks
 from tokenmill.backends.slurm.supervisor.allocation import MAX_VNI_STEPS, takes_vni
+from tokenmill.backends.slurm.supervisor.host_watch import HostWatch
 from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.capabilities import AllocatedNode, AllocationTotals
@@ -104,6 +105,7 @@ class AllocationExecutor:
         self._suspects_nodes = False  # set when a step fails, so that the next fit() checks the nodes
         self._fitted: list[NodeShare] = []  # chosen by fit() for the next launch()
         self._gang_grace_seconds = _GRACE_SECONDS
+        self._host_watch = HostWatch(variable("SLURMD_NODENAME"), site.poll_seconds)
 
     @cached_property
     def held(self) -> HeldAllocation:
@@ -261,15 +263,22 @@ class AllocationExecutor:
         if self._suspects_nodes:
             self._suspects_nodes = False
             self.held.drop_dead_nodes(launch.folder.run_url)
-        if self.held.is_ending and not self._running:
+        cannot_start = self.held.is_ending or self._has_lost_needed_nodes(launch)
+        if cannot_start and not self._running:
             self._end_allocation(launch.folder.run_url)
         self._fitted = []
-        if not self.held.is_ending:
+        if not cannot_start:
             launch = self._cap_growth(launch)
             self._fitted = self._choose_shares(launch)
         seconds = int(max(1, min(self.held.seconds_left, _NO_LIMIT_SECONDS)))
         resources = replace(launch.asked, time_seconds=seconds)
         return replace(launch, num_tasks=_count_tasks(self._fitted), resources=resources)
+
+    def _has_lost_needed_nodes(self, launch: Launch) -> bool:
+        """Return whether failed nodes have left too few for a job, so that a requeue would help."""
+        if not (self._requeuer and self.held.has_lost_nodes):
+            return False
+        return not self._place(launch.folder.job, 1, [], [])
 
     def _end_allocation(self, run_url: str) -> NoReturn:
         """Requeue the SLURM job, which ends this process, or raise JobError if it is not requeued."""
@@ -348,7 +357,8 @@ class AllocationExecutor:
         temporary_ids = {id(share) for steps in ending_arrays for share in steps.shares}
         lasting_shares = [share for share in taken if id(share) not in temporary_ids]
         shares_after_waiting = self._place(job, launch.num_tasks, lasting_shares, excluded)
-        return shares if _count_tasks(shares) >= _MIN_WIDTH_SHARE * _count_tasks(shares_after_waiting) else []
+        min_share = 1.0 if job.resources.max_nodes else _MIN_WIDTH_SHARE  # a training outlasts any array
+        return shares if _count_tasks(shares) >= min_share * _count_tasks(shares_after_waiting) else []
 
     def _find_partners(self, launch: Launch) -> list[Job]:
         """Return the unfinished partner jobs: a sampler's trainer, or a trainer's samplers."""
@@ -367,7 +377,7 @@ class AllocationExecutor:
         """Assign a job's tasks to the nodes' resources that the ``taken`` shares leave free.
 
         An array job gets as many of ``num_tasks`` as fit. A gang job ignores ``num_tasks``, and gets all of
-        its ranks or none. Returns an empty list if nothing fits.
+        its ranks or none, or with a range of nodes the most that fit. Returns an empty list if nothing fits.
         """
         nodes = {name: size for name, size in self._nodes.items() if name not in excluded}
         is_gang = job.layout == "gang"
@@ -441,6 +451,8 @@ class AllocationExecutor:
         if self._requeuer:
             self._requeuer.progress.note_launch(launch.folder.url)
         self._warn_of_idle_nodes(launch)
+        if launch.asked.max_nodes and variable("SLURMD_NODENAME"):  # such a batch job has --no-kill
+            self._host_watch.move_to(list(self.held.nodes))
         self._record(launch)
         self._running[launch.token] = LaunchSteps(launch, self._fitted, self.site, self.held)
 
@@ -510,6 +522,7 @@ class AllocationExecutor:
 
     def end_helpers(self) -> None:
         """Stop the requeue timer, so that the SLURM job is not requeued after the driver has ended."""
+        self._host_watch.close()
         if self._requeuer:
             self._requeuer.end_command()
 

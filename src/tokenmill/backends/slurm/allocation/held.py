@@ -93,6 +93,7 @@ class HeldAllocation:
         self.nodes = {name: sizes[name] for name in node_names if name in sizes}
         if not self.nodes:
             raise _no_allocation(f"SLURM shows no nodes of job {self.job_id}")
+        self._num_granted_nodes = max(len(self.nodes), int(variable("SLURM_JOB_NUM_NODES") or 0))
         self._clock_lock = threading.Lock()
         self._last_clock_reading = time.monotonic()
         # Tasks are asked to stop this long before the time limit.
@@ -124,6 +125,11 @@ class HeldAllocation:
     def is_ending(self) -> bool:
         """Whether tasks should save and stop, because the time limit is near or no node is left."""
         return self.seconds_left <= self.notice_seconds or has_notice() or not self.nodes
+
+    @property
+    def has_lost_nodes(self) -> bool:
+        """Whether the job has outlived some of its nodes, as it does with ``sbatch --no-kill``."""
+        return len(self.nodes) < self._num_granted_nodes
 
     def gres_flags(self, nodes: Sequence[str], *, has_gpus: bool) -> list[str]:
         """Return the srun flags that give a step either all of the job's GPUs on ``nodes``, or none.

@@ -205,6 +205,8 @@ class Requeuer:
             return clause
         if self._progress_mark.exists() and not self.progress.find_exhausted_script():
             return "an earlier command of the batch script has made progress"
+        if self._held.has_lost_nodes and not self._held.is_ending:  # SLURM would, without --no-kill
+            return "too few of its nodes are left"
         # A preempted job keeps running during its grace time. If it exited now, it would count as failed.
         return "it was preempted" if is_preempted else ""
 
