@@ -29,7 +29,7 @@ MAX_WAIT_SECONDS = 600
 TRAINING = (
     "--data a.tokens --heldout b.tokens --preset test --dtype float32 --seq-len 32 --batch-size 7 "
     f"--steps {NUM_STEPS} --warmup-steps 2 --save-steps 2 --gpus-per-node 0 --cpus-per-task 1 "
-    "--tp 1 --pp 1 --cp 1 --set train.microbatch_size=1 --set train.num_workers=0"
+    "--tp 1 --pp 1 --cp 1 --set train.microbatch_size=1 --set train.num_workers=0 --set train.vocab_size=0"
 ).split()
 SITE = {"name": "lab", "environment": ["PYTHONPATH"], "poll_seconds": 1, "settle_seconds": 1}
 

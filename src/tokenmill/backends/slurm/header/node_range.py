@@ -5,12 +5,13 @@ size. Once a job runs, ``squeue`` and ``scontrol`` show only the nodes that it g
 the script's ``#SBATCH`` lines, and from the command line of ``sbatch``, which SLURM's accounting records.
 """
 
+import contextlib
 import re
 
 from tokenmill.backends.slurm.commands.client import run_client
 from tokenmill.backends.slurm.header.reading import read_header
 from tokenmill.base.environment import variable
-from tokenmill.errors import SubmissionError
+from tokenmill.errors import ConfigError, SubmissionError
 
 _NODES_OPTION = re.compile(r"\s(?:--nodes[= ]|-N ?)(\S+)")
 _QUERY_SECONDS = 10.0
@@ -25,7 +26,9 @@ def find_node_range(batch_script: str, sbatch_args: str) -> tuple[int, int] | No
     """
     nodes = _query_typed_nodes()
     if not nodes and batch_script:
-        nodes = read_header(batch_script, sbatch_args).read("nodes")
+        # A dry run reports a faulty script elsewhere, and a running job may no longer find its script.
+        with contextlib.suppress(ConfigError):
+            nodes = read_header(batch_script, sbatch_args).read("nodes")
     ends = re.fullmatch(r"(\d+)-(\d+)", nodes)
     return (int(ends[1]), int(ends[2])) if ends else None
 

@@ -231,7 +231,7 @@ def _propose_changes(job: Job, excess: _Excess) -> Iterator[dict[str, Any]]:
         return
     for num_spares in reversed(range(asked.spare_nodes)):
         yield {"spare_nodes": num_spares}
-    if excess.limit.kind == "node" and job.layout == "gang":
+    if excess.limit.kind == "node" and job.layout == "gang" and not asked.max_nodes:
         sizes = range(int(min(asked.tasks, excess.limit.value)), 0, -1)
         yield from ({"tasks_per_node": size} for size in sizes if asked.tasks % size == 0)
     no_spares = {"spare_nodes": 0} if asked.spare_nodes else {}
