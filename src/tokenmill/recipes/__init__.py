@@ -22,7 +22,7 @@ a changed draft. These modules do the loading::
     repetition         rebuilds the recorded jobs of a run, to compute them again
     conversion/        writes a recipe from a config of nanotron or TRL
     role_checks        gives a custom entry the checks and estimates of its role
-    plausibility       refuses the options and inputs of a training that cannot be meant
+    plausibility       refuses the options and inputs of a job that cannot be meant
 
 The passes that add or complete jobs::
 

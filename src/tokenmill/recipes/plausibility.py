@@ -1,4 +1,4 @@
-"""Refuse the options and inputs of a training that are valid in form, but cannot be meant.
+"""Refuse the options and inputs of a job that are valid in form, but cannot be meant.
 
 Most are slips of typing, such as the learning rate 3e4 for 3e-4. A value that is merely unusual gets a
 warning. ``role_checks`` calls this module for every job, before the job's own checks. The options are read by
@@ -8,7 +8,7 @@ the names of their fields, so that a custom entry with a training role is checke
 import math
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
@@ -17,6 +17,7 @@ from tokenmill.run_folder.jobs.ports import EntryRole
 from tokenmill.run_folder.reporting.units import counted
 
 _TUNING_ROLES = ("sft", "dpo", "reward_model", "reinforcement")
+_TRAINING_ROLES = ("pretraining", *_TUNING_ROLES)
 _MAX_RATE = 1.0
 """AdamW and Muon move each weight by about the learning rate in a step, and weights are smaller than 1."""
 _MAX_SCALED_RATE = 100.0
@@ -27,6 +28,8 @@ _MAX_USUAL_TUNING_RATE = 0.005
 _MIN_USUAL_RATE = 1e-9
 _MIN_PUBLISHED_PARAMETERS = 100_000_000
 """Smaller models are mostly toys, which bear larger learning rates."""
+_MIN_SERIOUS_STEPS = 1000
+"""Shorter runs are mostly trials of a recipe, which may well end during their warm-up."""
 _MAX_BATCH_TOKENS = 2**30
 """Some ten times the largest batch of a published training run."""
 
@@ -36,21 +39,45 @@ class _Limit:
     """The values of an option that are plausible."""
 
     key: str
-    usual: float
-    """Larger values get a warning."""
-    possible: float
-    """Larger values are refused."""
     example: str
+    min_usual: float = 0.0
+    max_usual: float = math.inf
+    """Values outside of the usual range get a warning."""
+    max_possible: float = math.inf
+    """Larger values are refused."""
 
 
-_LIMITS = (
-    _Limit("optimizer.weight_decay", usual=5.0, possible=99.0, example="0.1"),
-    _Limit("optimizer.eps", usual=0.01, possible=1.0, example="1e-8"),
-    _Limit("optimizer.z_loss", usual=0.1, possible=1.0, example="1e-4"),
-    _Limit("value_learning_rate", usual=_MAX_USUAL_RATE, possible=_MAX_RATE, example="1e-5"),
-    _Limit("temperature", usual=2.0, possible=20.0, example="0.7"),
-    _Limit("mtp_weight", usual=2.0, possible=math.inf, example="0.3"),
+_TRAINING_LIMITS = (
+    _Limit("optimizer.weight_decay", "0.1", max_usual=5, max_possible=99),
+    _Limit("optimizer.eps", "1e-8", max_usual=0.01, max_possible=1),
+    _Limit("optimizer.z_loss", "1e-4", max_usual=0.1, max_possible=1),
+    _Limit("optimizer.beta2", "0.95", min_usual=0.5),
+    _Limit("optimizer.max_gradient_norm", "1.0", min_usual=0.001),
+    _Limit("mtp_weight", "0.3", max_usual=2),
+    _Limit("num_epochs", "3", max_usual=100),
+    _Limit("warmup_share", "0.03", max_usual=0.5),
+    _Limit("lora.rank", "16", max_usual=2048),
+    _Limit("lora.dropout", "0.05", max_usual=0.5),
+    _Limit("value_learning_rate", "1e-5", max_usual=_MAX_USUAL_RATE, max_possible=_MAX_RATE),
+    _Limit("temperature", "0.7", max_usual=5, max_possible=20),
 )
+_HELDOUT_SHARE = _Limit("heldout_share", "0.05", max_usual=0.5)
+_SAMPLING_TEMPERATURE = _Limit("sampling.temperature", "0.7", max_usual=5, max_possible=20)
+_LIMITS_BY_ROLE = {
+    **dict.fromkeys(_TRAINING_ROLES, _TRAINING_LIMITS),
+    "examples": (_HELDOUT_SHARE,),
+    "tokens": (_HELDOUT_SHARE,),
+    "generation": (_SAMPLING_TEMPERATURE,),
+    "batch_generation": (_SAMPLING_TEMPERATURE,),
+    "evaluation": (replace(_SAMPLING_TEMPERATURE, key="writing.sampling.temperature"),),
+    "tokenizer": (_Limit("vocab_size", "32768", min_usual=257, max_usual=2**21),),
+    "minhash": (_Limit("ngram_words", "5", min_usual=2, max_usual=50),),
+}
+
+
+def has_limits(role: EntryRole) -> bool:
+    """Return whether the options of a role have limits of plausibility."""
+    return role.name in _LIMITS_BY_ROLE
 
 
 def check_plausibility(role: EntryRole, options: object, request: EstimateRequest) -> list[str]:
@@ -59,15 +86,17 @@ def check_plausibility(role: EntryRole, options: object, request: EstimateReques
     Raises:
         ConfigError: an option or an input cannot be meant.
     """
-    if role.name != "pretraining" and role.name not in _TUNING_ROLES:
-        return []
     prefix = f"jobs.{request.job}.{role.options_key}"
-    warnings = _check_learning_rate(role, options, request, prefix)
-    for limit in _LIMITS:
+    warnings = []
+    for limit in _LIMITS_BY_ROLE.get(role.name, ()):
         warnings += _check_limit(options, limit, prefix)
+    if role.name not in _TRAINING_ROLES:
+        return warnings
+    warnings += _check_learning_rate(role, options, request, prefix)
     if role.name == "pretraining":
+        warnings += _describe_long_warmup(options)
         _check_batch(options, prefix)
-        _check_heldout_shards(options, request, prefix)
+        _check_heldout_shards(options, request)
     elif examples := request.origins.get("examples"):
         _check_heldout_rows(examples)
     return warnings
@@ -125,17 +154,29 @@ def _negate_exponent(value: float) -> str:
 
 def _check_limit(options: object, limit: _Limit, prefix: str) -> list[str]:
     value = _read_option(options, limit.key)
-    if not isinstance(value, int | float) or value <= limit.usual:
+    if not isinstance(value, int | float) or limit.min_usual <= value <= limit.max_usual:
         return []
-    if value > limit.possible:
+    if value > limit.max_possible:
         raise ConfigError(
-            f"{limit.key} is too large for any training",
+            f"{limit.key} is too large for any model",
             where=f"{prefix}.{limit.key}",
             expected=f"a value such as {limit.example}",
             got=f"{value:,g}",
             fix=f"--set {prefix}.{limit.key}={_negate_exponent(value) or limit.example}",
         )
-    return [f"{limit.key} is {value:g}, far above a usual value such as {limit.example}"]
+    return [f"{limit.key} is {value:g}, far from a usual value such as {limit.example}"]
+
+
+def _describe_long_warmup(options: object) -> list[str]:
+    warmup_steps = _read_option(options, "schedule.warmup_steps")
+    num_steps = _read_option(options, "num_steps")
+    if not (isinstance(warmup_steps, int) and isinstance(num_steps, int)):
+        return []
+    if num_steps < _MIN_SERIOUS_STEPS or 2 * warmup_steps <= num_steps:
+        return []
+    return [
+        f"the warm-up takes {warmup_steps:,} of the {num_steps:,} steps: --warmup-steps {num_steps // 20}"
+    ]
 
 
 def _check_batch(options: object, prefix: str) -> None:
@@ -151,7 +192,7 @@ def _check_batch(options: object, prefix: str) -> None:
         )
 
 
-def _check_heldout_shards(options: object, request: EstimateRequest, prefix: str) -> None:
+def _check_heldout_shards(options: object, request: EstimateRequest) -> None:
     """Refuse validation shards that the job also trains on, unless its options name one input for both."""
     from tokenmill.models.origins import token_inputs  # deferred, as above
 
@@ -170,12 +211,14 @@ def _check_heldout_shards(options: object, request: EstimateRequest, prefix: str
             continue
         shared = sorted(heldout_files & _list_files(trained))
         if shared or (trained.job and trained.name == heldout.name):
+            fix = "give --eval-data other shards than --data"
+            if not heldout.job:
+                fix += f"; to train without validation: --set '{heldout.name}=[]'"
             raise ConfigError(
                 "the validation files are also training files, so the validation loss would hide overfitting",
                 where=f"job {request.job}, inputs {name} and {heldout_name}",
                 got=_describe_files(shared) if shared else f"{trained.name} for both",
-                fix="give --eval-data other shards than --data, or leave it out; to measure the loss on the "
-                f"training data: --set {prefix}.heldout_input={name}",
+                fix=fix,
             )
 
 

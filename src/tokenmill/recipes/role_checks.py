@@ -20,7 +20,7 @@ from tokenmill.executors.planning.estimate import (
     checker_of,
     estimator_of,
 )
-from tokenmill.recipes.plausibility import check_plausibility
+from tokenmill.recipes.plausibility import check_plausibility, has_limits
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import ONLY, ROLES, entry_name, ports_of, role_of, role_of_entry
 
@@ -34,7 +34,8 @@ _Entry = Callable[..., None]
 
 def is_planned(function: _Entry) -> bool:
     """Return whether an entry has a role that plans check, a checker or an estimator."""
-    return bool(role_of(function).name in ROLES or checker_of(function) or estimator_of(function))
+    role = role_of(function)
+    return bool(role.name in ROLES or has_limits(role) or checker_of(function) or estimator_of(function))
 
 
 def check_job(function: _Entry, config: Any, request: EstimateRequest) -> Findings:
@@ -45,6 +46,8 @@ def check_job(function: _Entry, config: Any, request: EstimateRequest) -> Findin
     """
     options = _options_of(function, config)
     _check_passed_inputs(function, config)
+    if not checker_of(function):
+        _refuse_unnamed_training(function, options)
     warnings = check_plausibility(role_of(function), options, request)
     findings = _run_checker(function, config, options, request)
     return dataclasses.replace(findings, warnings=(*warnings, *findings.warnings))
@@ -57,7 +60,6 @@ def _run_checker(function: _Entry, config: Any, options: Any, request: EstimateR
         except TokenmillError as error:
             error.scope_fix(FixScope(job=request.job))
             raise
-    _refuse_unnamed_training(function, options)
     check = _role_checker(function)
     return check(options, request) if check else Findings()
 

@@ -510,7 +510,8 @@ def test_continued_pretraining_of_a_wrapped_model_reports_the_same_loss_as_trans
     folder, theirs = publish("cohere2")
     tokens = write_tokens(tmp_path / "a.tokens", seed=1, num_documents=45, vocab_size=VOCAB_SIZE)
     config = {"seq_len": 16, "batch_size": 4, "microbatch_size": 2, "num_steps": 3, "heldout_sequences": 999}
-    inputs = {"checkpoint": "model", "tokens": "tokens", "heldout": "tokens"}
+    config |= {"heldout_input": "tokens"}
+    inputs = {"checkpoint": "model", "tokens": "tokens"}
     train = {"entry": "tokenmill.training.trainer.run", "layout": "gang", "resources": {"tasks": 1}}
     train |= {"inputs": inputs, "config": config | {"schedule": {"warmup_steps": 1}}}
     both = {

@@ -116,7 +116,8 @@ DATA = (
 
 RANKS = (
     Case(item="NaN loss", injected="a learning rate of 1e30, all ranks", seconds=END_SECONDS,
-         trainer={"schedule": {"peak_learning_rate": 1e30}, "guard": {"max_skipped_steps": 2}},
+         trainer={"optimizer": {"rules": [{"learning_rate_factor": 1e33}]},
+                  "guard": {"max_skipped_steps": 2}},
          says=("not finite", "learning rate")),
     Case(item="NaN loss", injected="rank 1 from step 10 on", trainer={"guard": {"max_skipped_steps": 1}},
          says=("not finite", "step 11, rank 1"), seconds=END_SECONDS, is_quick=True, **fault("nan")),

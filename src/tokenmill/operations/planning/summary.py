@@ -134,6 +134,8 @@ def summarize_plan(
     file_load = estimate_file_load(needs)
     if executor.queues:
         warnings += check_file_load(file_load) + _check_time_limits(needs)
+    elif allocation and 0 < allocation.seconds < _SHORT_LIMIT_SECONDS:
+        warnings += _check_allocation_limit(seconds, allocation.seconds)
 
     groups = tuple(dict.fromkeys(preview.group for preview in previews if preview.group))
     return PlanSummary(
@@ -204,6 +206,17 @@ def _check_time_limits(needs: Mapping[str, JobNeeds]) -> list[str]:
     return [
         f"{worst.job.name} waits in the queue {worst.num_submissions:,} times, since its time limit is "
         f"{worst.preview.limit_seconds / 60:.0f} min; if the partition allows more: --time 24:00:00"
+    ]
+
+
+def _check_allocation_limit(run_seconds: float, limit_seconds: float) -> list[str]:
+    """Return a warning if the short time limit of an allocation divides the run into many."""
+    num_allocations = math.ceil(run_seconds / limit_seconds)
+    if num_allocations < _MANY_SUBMISSIONS:
+        return []
+    return [
+        f"the run needs {num_allocations:,} allocations, since their time limit is "
+        f"{limit_seconds / 60:.0f} min; if the partition allows more, ask SLURM for --time=24:00:00"
     ]
 
 

@@ -46,11 +46,27 @@ def use_shards_of_runs(draft: RecipeDraft) -> RecipeDraft:
             if heldout_by_path and all(heldout_by_path):
                 all_heldout = (path for of_shards in heldout_by_path for path in of_shards)
                 draft = draft.with_input(heldout_input, tuple(dict.fromkeys(all_heldout)))
+        elif _is_left_out(draft, job, heldout_input):
+            draft = _without_heldout(draft, job, heldout_input)
         elif heldout_input in draft.inputs:
             draft = _resolve_run_folders(draft, job, heldout_input, is_heldout=True)
         if shards:
             draft = _fit_vocabulary(draft, job, shards[0])
     return draft
+
+
+def _is_left_out(draft: RecipeDraft, job: str, name: str) -> bool:
+    """Return whether the user has given an empty list for a pretraining's required validation shards."""
+    is_empty = draft.inputs.get(name) in ([], ())
+    return is_empty and name not in draft.optional_inputs and draft.is_built_in_for(job, "pretraining")
+
+
+def _without_heldout(draft: RecipeDraft, job: str, name: str) -> RecipeDraft:
+    """Remove a job's input ``heldout``, and the recipe's input ``name`` once no job reads it."""
+    inputs = {key: source for key, source in draft.inputs_of(job).items() if key != "heldout"}
+    draft = draft.with_job(job, {**draft.jobs[job], "inputs": inputs})
+    is_read = any(name in draft.inputs_of(other).values() for other in draft.jobs)
+    return draft if is_read else draft.without_input(name)
 
 
 def _list_token_sources(draft: RecipeDraft, job: str) -> list[str]:
