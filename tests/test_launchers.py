@@ -162,6 +162,7 @@ def test_launcher_with_another_executor_takes_the_sizes_of_its_header(placement)
             "evaluate", "--model runs/pretrain --items a.jsonl", "does not exist", id="missing file"
         ),
         pytest.param("pretrain_4d", "--data runs/web --tp 3", "error", id="wrong layout"),
+        pytest.param("pretrain_4d", "--data runs/web --lr 3e4", "learning rate", id="implausible option"),
         pytest.param("pretrain_4d", "--data ./shards", "does not exist", id="no run folder"),
     ],
 )

@@ -13,6 +13,7 @@ from tokenmill.api.admission import check_batch_script
 from tokenmill.api.estimates import (
     check_estimates,
     estimate_jobs,
+    fit_recipe,
     plain_estimates,
     print_estimates,
     quiet_estimates,
@@ -84,6 +85,19 @@ class LaterInputs:
         own_name = os.path.basename(os.path.abspath(self._run_dir))
         return not correct_typo(name, [other for other in storage.list_names(parent) if other != own_name])
 
+    def _hide_unfinished_runs(self) -> list[yaml_values.Override]:
+        """Return overrides that replace unfinished runs by missing paths, so that no check reads them."""
+        overrides = []
+        for name, value in self._draft.inputs.items():
+            paths = [
+                f"{_name_folder(text)}/later" if _name_folder(text) in self.unfinished else text
+                for text in paths_of(value)
+            ]
+            if paths != list(paths_of(value)):
+                new_value = paths[0] if isinstance(value, str) else paths
+                overrides.append(yaml_values.Override.from_value(f"inputs.{name}", new_value))
+        return overrides
+
     def show_dry_run(self, placement: PlacementOptions, hardware: str, output: Output) -> None:
         """Check the command without its later inputs, and print the estimates.
 
@@ -92,15 +106,17 @@ class LaterInputs:
             InputError: another input does not exist.
         """
         later = [*self.missing, *self.unfinished]
-        overrides = with_budget_hardware(self._recipe, self._overrides, placement, hardware)
+        overrides = [*self._overrides, *self._hide_unfinished_runs()]
+        overrides = with_budget_hardware(self._recipe, overrides, placement, hardware)
         recipe = with_placed_hardware(load_for_estimate(self._recipe, overrides), placement)
         _check_other_inputs(self._draft, later)
+        recipe, fitted = fit_recipe(recipe, self._recipe, self._run_dir, hardware, overrides)
         check = check_batch_script(recipe, self._run_dir, placement)
         estimates = estimate_jobs(recipe, hardware)
         output.show(
             plain_estimates(estimates), lambda: print_estimates(estimates), quiet_estimates(estimates)
         )
-        check_estimates(estimates)
+        check_estimates(estimates | fitted)
         check.raise_refusals()
         for folder in later:
             state = "does not exist yet" if folder in self.missing else "is not complete yet"
