@@ -1,28 +1,23 @@
 # Evaluation: Evaluation of checkpoints as a training writes them
 #
-# Evaluates in a separate job, beside a running training. Results appear in this job's progress/results while it runs.
+# The recipe form of `tokenmill evaluate TRAINING --follow`. Each checkpoint is kept until short jobs have scored it,
+# and the run ends when the training does.
 #
-#     tokenmill run follow-training --folder /TRAINING/jobs/train-ID/progress \
-#         --tokenizer /TRAINING:tokenizer.tokenizer --items high-signal
+#     tokenmill run follow-training --folder TRAINING --items high-signal
 #
-# /TRAINING is the absolute path of the training's run folder. Give the training keep_checkpoints_every_steps, or it may
-# delete a checkpoint before it is evaluated.
+# TRAINING is the run folder of a training. The scores appear beside its loss in `tokenmill ui` and in its report.
 name: follow-training
 
-inputs:
-  tokenizer: null  # tokenizer.json of the model
-  items: null      # a suite, benchmarks by name, or files, as for the recipe evaluate
-
 options:
-  - {name: folder, key: jobs.follow.config.folder}
+  - {name: folder, key: jobs.follow.config.models}
+  - {name: items, key: jobs.follow.config.tasks}
+  - {name: tokenizer, key: jobs.follow.config.tokenizer}
 
 jobs:
+  # The jobs that score a checkpoint are added when it appears.
   follow:
-    entry: tokenmill.evaluation.follow.run
-    inputs: {tokenizer: tokenizer, items: items}
+    entry: tokenmill.evaluation.following.run
     config:
-      folder: train           # set the checkpoint folder; a job name works if you copy this job into the training's recipe
-      last_step: 0            # stop after this step; 0: no limit
-      patience_seconds: 3600  # or after this long without a new checkpoint
+      models: [TRAINING]  # the run, or one of its jobs as RUN:JOB
+      benchmarks: {}      # further options, such as {limit: 200, resources: {gpus: 1}}
     sharding: {mode: whole}
-    resources: {memory_bytes: 4_000_000_000, time_seconds: 36_000}

@@ -1,7 +1,7 @@
 # Evaluation: Benchmark curves during the training of a small Llama
 #
 # Evaluates the weights every 200 steps, without keeping checkpoints. Training pauses during evaluation, so use few
-# items. The recipe follow-training evaluates in a separate job.
+# items. `tokenmill evaluate RUN --follow` evaluates in separate jobs.
 #
 #     tokenmill run train-and-evaluate --data "texts/*.jsonl" --items high-signal
 name: train-and-evaluate

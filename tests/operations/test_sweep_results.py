@@ -14,6 +14,7 @@ from tokenmill.errors import DivergenceError, InputError
 from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.ports import role
 from tokenmill.run_folder.reading import folders_of, refuse_swept
 
 RATE = "jobs.train.config.rate"
@@ -35,6 +36,13 @@ def train(config: Options, task: Task) -> None:
     with task.output("metrics/metrics.jsonl") as file:
         for step, loss in ((1, 5.0), (2, last)):
             file.write(json.dumps({"step": step, "loss": loss, "rate": config.rate}).encode() + b"\n")
+
+
+@role("pretraining")
+def train_and_validate(config: Options, task: Task) -> None:
+    losses = {"loss": 1.0, "heldout_loss": config.rate, "heldout_loss/code": 2 * config.rate}
+    with task.output("metrics/metrics.jsonl") as file:
+        file.write(json.dumps({"step": 1, "rate": config.rate, **losses}).encode() + b"\n")
 
 
 def evaluate(config: Options, task: Task) -> None:
@@ -112,6 +120,14 @@ def test_diverged_sweep_member_is_listed_as_diverged_and_the_run_completes(sweep
     assert sweep.rows == expected
     with pytest.raises(InputError, match=r"run:train-rate1\.metrics"):
         refuse_swept(str(sweep.run), "train-rate1", "metrics")
+
+
+def test_sweep_table_has_every_validation_set_and_the_scores_of_each_member(sweep):
+    sweep.jobs["train"]["entry"] = f"{__name__}.train_and_validate"
+    assert sweep.start("1,2").exit_code == 0
+    table = sweep.report["sweep"]["figures"][0]
+    assert table["columns"] == ["job", "rate", "heldout_loss", "heldout_loss/code", "quiz.accuracy", "note"]
+    assert [row[2:5] for row in table["rows"]] == [[1.0, 2.0, 0.01], [2.0, 4.0, 0.02]]
 
 
 def test_adding_sweep_values_or_changing_the_metric_reruns_no_finished_job(sweep):

@@ -7,6 +7,7 @@ from pathlib import Path
 from served import serving
 from trained import TEXTS, write_checkpoints
 
+from tokenmill.api.evaluation_results import ranked_models
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.config.yaml_values import load_yaml
 from tokenmill.executors.control.driver import run_recipe
@@ -64,17 +65,13 @@ def test_train_and_evaluate_and_follow_training_recipes_evaluate_the_same_steps(
         "jobs.train.config.every_steps=2",
         *(f"jobs.train.config.trainer.{option}" for option in tiny),
     )
-    [progress] = training.glob("jobs/train-*/progress")
     follower = run(
         "follow-training",
         tmp_path / "follower",
-        f"inputs.tokenizer={training}:tokenizer.tokenizer",
-        items,
-        f"jobs.follow.config.folder={progress}",
-        "jobs.follow.config.last_step=4",
-        "jobs.follow.config.patience_seconds=1",
+        f"jobs.follow.config.models=[{training}]",
+        f"jobs.follow.config.tasks=[{tmp_path}/items.jsonl]",
     )
-    for results in (read_outputs(training, "train", "results"), read_outputs(follower, "follow", "results")):
+    for results in (read_outputs(training, "train", "results"), [*ranked_models(str(follower)).values()]):
         assert [result["model"]["step"] for result in results] == [2, 4]
         assert results[-1]["tasks"]["animals"]["num_items"] == 1
 

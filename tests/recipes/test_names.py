@@ -36,7 +36,7 @@ NEEDED = {
     "training.sweep.run": {"lines": {"a": ("first",)}},
     "evaluation.analysis.compare.run": {"variants": {"a": ("first",), "b": ("second",)}},
     "evaluation.clean.scores.run": {"results": {"a": ("first",)}},
-    "evaluation.follow.run": {"folder": "train", "last_step": 1},
+    "evaluation.following.run": {"models": ("run",)},
     "evaluation.stored_answers.run": {"column": "answer"},
     "evaluation.analysis.publish.run": {"folder": "x"},
     "evaluation.analysis.weights.run": {"formats": {}},

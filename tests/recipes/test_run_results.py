@@ -8,7 +8,7 @@ import yaml
 from tools.compare.prompts.models import write_base
 
 import tokenmill
-from tokenmill.api.evaluation_run import _name_inputs
+from tokenmill.api.evaluation_models import name_inputs
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.resolving import resolve_model
 from tokenmill.recipes import load_recipe
@@ -153,7 +153,7 @@ def test_run_folder_resolves_to_trained_model_rather_than_later_imported_model(r
     tokenmill.run("both.yaml", "both", ["tokens=data"], executor="local", quiet=True)
     model = resolve_model(f"{runs}/both")
     inputs = load("export model=both").inputs
-    assert _name_inputs(model, "") == (*inputs["model"], *inputs["tokenizer"])
+    assert name_inputs(model, "") == (*inputs["model"], *inputs["tokenizer"])
     assert model.job == "learn"
     assert model.load_tokenizer().vocab_size == 280
     assert resolve_model("both:other").load_tokenizer().vocab_size > 280

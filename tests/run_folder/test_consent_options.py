@@ -18,7 +18,7 @@ def identify(entry, config):
         ("data.tokenize.run", {}, {"allow_uncleaned": True}),
         ("inference.batch.run", {}, {"allow_cut_off": True}),
         ("evaluation.evaluate.run", {}, {"truncate": True}),
-        ("evaluation.follow.run", {"evaluation": {}}, {"evaluation": {"truncate": True}}),
+        ("evaluation.in_training.run", {"evaluation": {}}, {"evaluation": {"truncate": True}}),
         ("inference.batch.run", {"server": {}}, {"server": {"allow_no_key": True}}),
     ],
 )

@@ -36,6 +36,7 @@ from tokenmill.alignment.verdict.summary import (
     report_verdict,
 )
 from tokenmill.alignment.weights import merged_weights, owned, write_weights
+from tokenmill.backends.subscribers import wake_subscribers
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.inference.trained_prompt import warn_of_missing_tools
@@ -176,6 +177,8 @@ def _keep_model(session: Session, method: Method, step: int, saver: Saver) -> No
         tuned = TunedWeights(updater.model, updater.held())
         tuning = add_history(_describe_start(method), updater.model.source.state)
         write_model(session, updater.model, folder, step, tuned=tuned, tuning=tuning)
+    if task.rank == 0:
+        wake_subscribers(task.job_url)
 
 
 def _evaluate(session: Session, method: Method, step: int, saver: Saver) -> dict[str, float]:

@@ -24,6 +24,8 @@ These modules are shared by the functions and the commands::
     tuning                      the first check of a fine-tuning job's rows, and its CPU threads
     evaluation_options          the options of an evaluation
     evaluation_run              the run that scores models
+    evaluation_models           the names of an evaluation's models, and their inputs
+    following                   the rounds of ``evaluate --follow``; followed_checkpoints reads the trainings
     evaluation_table            the table of the models' scores
     training_search             the search of the models' training data for the evaluated items
     placement                   the choice of a run's executor

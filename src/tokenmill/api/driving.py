@@ -133,6 +133,7 @@ from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.quota.intermediates import releases, with_release
 from tokenmill.run_folder.secrets.declared import describe_webhooks, recipe_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
+from tokenmill.run_folder.subscriptions import FOLLOWING_ROLE
 
 ReleaseOption = Annotated[
     bool,
@@ -292,6 +293,23 @@ def start_run(
 
     Returns the plan of a dry run.
     """
+    if not _follows_training(run.recipe):
+        return _start_run(run, manner, placement, telling, output)
+    from tokenmill.api.following import RunFollower  # deferred: it imports the evaluation
+
+    with RunFollower(run.run_dir).starting(run.recipe, is_dry_run=manner.dry_run) as first_round:
+        # The jobs change in every round, which is no news.
+        run = replace(run, recipe=first_round, shows_changes=False)
+        return _start_run(run, manner, placement, telling, output)
+
+
+def _follows_training(recipe: Recipe) -> bool:
+    return any(job.kind.role == FOLLOWING_ROLE for job in recipe.jobs)
+
+
+def _start_run(
+    run: RecipeRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
+) -> RunPlan | None:
     # Compare the recipe with the state of the run folder, and say what has changed.
     run = _follow_changes(run, manner, placement)
     run_dir = run.run_dir
@@ -618,7 +636,8 @@ def drive_run(
     redactor = task_process.redactor() | declared_secrets
     try:
         with Notifier(run_dir, telling, work.executor, redactor) as notifier:
-            _drive_and_report(work, run_dir, placement, notifier, output)
+            drive = _drive_rounds if _follows_training(work.recipe) else _drive_and_report
+            drive(work, run_dir, placement, notifier, output)
     except KeyboardInterrupt as interrupt:
         if ExecutorAdapter(work.executor).has_requeued() or list_waiting_launchers(run_dir):
             interrupt.add_note("the SLURM job is requeued and continues by itself, so do not resume the run")
@@ -649,6 +668,50 @@ def _save_options(
     save_notify_options(run_dir, notifier.options)
     save_planned_seconds(run_dir, arguments.planned_seconds)
     arguments.on_start()
+
+
+def _drive_rounds(
+    arguments: DriverArguments, run_dir: str, placement: PlacementOptions, notifier: Notifier, output: Output
+) -> None:
+    """Drive a run that follows a training, whose recipe gets more jobs in each round (see ``following``)."""
+    from tokenmill.api import following  # deferred: it imports the evaluation
+
+    follower = following.RunFollower(run_dir, arguments.executor.poll_seconds)
+    if not follower.is_following() and arguments.relay is not None:  # a controller outlived the following
+        return
+    on_first_start = arguments.on_start
+
+    def on_start() -> None:
+        on_first_start()
+        follower.begin_round()
+
+    scope = arguments.scope
+    if not arguments.detach:
+        scope = replace(scope, awaits_checkpoint=follower.is_waiting)
+    shows_results = arguments.shows_results
+    arguments = replace(arguments, on_start=on_start, scope=scope)
+    if arguments.relay is None:  # a user's command has planned the first round already
+        recipe = following.with_checkpoint_versions(arguments.recipe)
+    else:
+        recipe = follower.plan_round(arguments.recipe)
+    while True:
+        is_last = arguments.detach or follower.is_last_round(recipe)
+        arguments = replace(arguments, recipe=recipe, shows_results=shows_results and is_last)
+        try:
+            _drive_and_report(arguments, run_dir, placement, notifier, output)
+        except JobError:
+            if not (follower.is_following() and follower.has_lost_checkpoint()):
+                raise
+        else:
+            must_hand_over = arguments.relay is not None and arguments.relay()
+            if must_hand_over or not follower.needs_round(is_detached=arguments.detach):
+                return
+        # The later rounds continue what the first has begun, with the same code.
+        recipe = follower.plan_round(recipe)
+        scope = replace(scope, is_outdated=None, keeps_cancellations=True)
+        arguments = replace(arguments, retry_failed=False, scope=scope)
+        if freezer := ExecutorAdapter(arguments.executor).freezer:
+            freezer.code.keeps_snapshot = True
 
 
 def _drive_and_report(

@@ -20,8 +20,9 @@ from tokenmill.api.arguments import (
     check_keywords,
     path_text,
 )
+from tokenmill.api.evaluation_models import name_models
 from tokenmill.api.evaluation_options import BenchmarkOptions, EvaluationRunOptions
-from tokenmill.api.evaluation_run import default_run_dir, name_models, score_models
+from tokenmill.api.evaluation_run import default_run_dir, score_models
 from tokenmill.api.evaluation_table import Evaluation
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.objects.arguments import (
@@ -53,6 +54,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     tasks: Any
     answers: str | Sequence[str] | Mapping[str, str]
     output_items: PathLike
+    follow: bool
     clean_scores: bool
     judge: str | Callable[..., Any]
     prompt_column: str

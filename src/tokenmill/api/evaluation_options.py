@@ -205,6 +205,14 @@ class BenchmarkOptions:
 class EvaluationRunOptions:
     """Options that say how and where an evaluation runs, and which files it writes."""
 
+    follow: Annotated[
+        bool,
+        typer.Option(
+            "--follow",
+            help="Score each checkpoint of the named runs until their training ends. A checkpoint is not "
+            "deleted before it is scored.",
+        ),
+    ] = False
     answers: Annotated[
         list[str] | None,
         _option(

@@ -12,8 +12,10 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.evaluation_items import check_items_file, write_items_file
+from tokenmill.api.evaluation_models import build_values, name_inputs, same_name_error
 from tokenmill.api.evaluation_options import BenchmarkOptions, EvaluationRunOptions
 from tokenmill.api.evaluation_table import Evaluation, show_scores
+from tokenmill.api.followed_checkpoints import find_trainings
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import (
     Output,
@@ -25,25 +27,17 @@ from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import print_origin
 from tokenmill.config.values import Place, plain, unknown
 from tokenmill.config.yaml_values import Override, Values, parse_overrides, parse_yaml
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError
+from tokenmill.evaluation import following
 from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.executors.references.checkpoint_names import ALL, expand_all, open_history, parse_step_name
-from tokenmill.executors.references.model_names import hub_name
-from tokenmill.executors.references.other_runs import results_of
-from tokenmill.executors.references.run_results import ends_in_imported_tokenizer, find_tokenizer
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint.sender import check_endpoint
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
-from tokenmill.recipes.external_models import is_external
 from tokenmill.recipes.for_run import load_evaluation
-from tokenmill.run_folder.originals import (
-    TOKENIZER_FIX,
-    find_inherited_tokenizer,
-    find_run_with_tokenizer,
-    has_tokenizer,
-)
-from tokenmill.run_folder.reading import folders_of, refuse_swept
+from tokenmill.recipes.loading import recipe_of_values
+from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.secrets import known_values
 
 _DEVICES = ("cpu", "cuda")
@@ -80,17 +74,53 @@ def score_models(
     _check_endpoint_options(places, options)
     if options.endpoint and len(set(places.values())) > 1 and not options.dry_run:
         _refuse_single_served_model(set(places.values()), options.endpoint, options.api_key_file)
-    # Find the weights and tokenizers, and build the recipe.
-    models = {} if options.endpoint else _resolve_models(places, output, is_dry_run=options.dry_run)
+    # Build the recipe and run it, then show the scores and write the files that were asked for.
+    models: dict[str, ResolvedModel] = {}
+    if options.follow:
+        loaded = _load_following(places, section, options)
+    else:
+        if not options.endpoint:
+            models = _resolve_models(places, output, is_dry_run=options.dry_run)
+        loaded = _load_recipe(places, models, section, options, run_dir)
+    run = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
+    start_run(run, RunMode.from_options(options), placement, telling, output)
+    evaluation = Evaluation(run_dir=run_dir)
+    if not options.dry_run:
+        origins = {name: model.origin for name, model in models.items()}
+        runs = (
+            _list_followed_runs(places)
+            if options.follow
+            else {name: model.run for name, model in models.items()}
+        )
+        row_warnings = _list_trained_row_warnings(runs, section)
+        evaluation = show_scores(run_dir, origins, row_warnings, output)
+    if write_scores:
+        write_scores(evaluation)
+    if options.output_items and evaluation.rows:
+        write_items_file(run_dir, options.output_items)
+    elif options.output_items:
+        print_warning(f"note: {options.output_items} is not written, since there are no scores yet")
+    return evaluation
+
+
+def _load_recipe(
+    places: Mapping[str, str],
+    models: Mapping[str, ResolvedModel],
+    section: Mapping[str, Any],
+    options: EvaluationRunOptions,
+    run_dir: str,
+) -> Recipe:
+    """Return the recipe that scores the resolved models, the served ones, or the stored answers."""
     if curves := _group_checkpoints(models):
-        section["curves"] = curves
-    inputs_by_model = {name: _name_inputs(model, options.tokenizer) for name, model in models.items()}
-    origins = {name: model.origin for name, model in models.items()}
+        section = {**section, "curves": curves}
+    inputs_by_model = {name: name_inputs(model, options.tokenizer) for name, model in models.items()}
     overrides = parse_overrides(options.overrides)
     if options.allow_modules:  # a module that one job may import is allowed for all jobs
         overrides.append(Override.from_value(f"jobs.{RANKING_JOB}.allow_modules", options.allow_modules))
     values = (
-        _served_recipe(places, section, options) if options.endpoint else _recipe(inputs_by_model, section)
+        _served_recipe(places, section, options)
+        if options.endpoint
+        else build_values(inputs_by_model, section)
     )
     answer_columns = name_answers(options.answers or (), {*places, *models})
     values.mapping["benchmarks"]["models"] |= {
@@ -102,21 +132,31 @@ def score_models(
 
         names = list(values.mapping["benchmarks"]["models"])
         additions["clean_scores"] = plain(trace_models(names, models, run_dir))
-    loaded = load_evaluation(values, overrides, run_dir, additions)
-    # Run the recipe, then show the scores and write the files that were asked for.
-    run = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
-    start_run(run, RunMode.from_options(options), placement, telling, output)
-    evaluation = Evaluation(run_dir=run_dir)
-    if not options.dry_run:
-        row_warnings = _list_trained_row_warnings(models, section)
-        evaluation = show_scores(run_dir, origins, row_warnings, output)
-    if write_scores:
-        write_scores(evaluation)
-    if options.output_items and evaluation.rows:
-        write_items_file(run_dir, options.output_items)
-    elif options.output_items:
-        print_warning(f"note: {options.output_items} is not written, since there are no scores yet")
-    return evaluation
+    return load_evaluation(values, overrides, run_dir, additions)
+
+
+def _load_following(
+    places: Mapping[str, str], section: Mapping[str, Any], options: EvaluationRunOptions
+) -> Recipe:
+    """Return the recipe of ``--follow``, to which ``api.following`` adds the jobs of each checkpoint."""
+    for name in ("endpoint", "answers", "clean_scores"):
+        if getattr(options, name):
+            flag = f"--{name.replace('_', '-')}"
+            raise ConfigError(
+                f"--follow cannot be combined with {flag}",
+                where=flag,
+                fix=f"follow without {flag}, and use it when the training has ended",
+            )
+    config = {
+        "models": [f"{name}={place}" if "/" not in name else place for name, place in places.items()],
+        "tokenizer": options.tokenizer,
+        "benchmarks": section,
+        "overrides": [str(override) for override in options.overrides or ()],
+    }
+    job: dict[str, Any] = {"entry": following.ENTRY, "config": config, "sharding": {"mode": "whole"}}
+    job["allow_modules"] = options.allow_modules or []
+    mapping = {"name": "evaluate", "inputs": {}, "jobs": {"follow": job}}
+    return recipe_of_values(Values(mapping, Place(COMMAND)))
 
 
 def _resolve_models(
@@ -139,7 +179,7 @@ def _resolve_models(
         for checkpoint in checkpoints:
             step_name = f"{name.removesuffix(f'@{ALL}')}@{checkpoint.rpartition('@')[2]}"
             if place_by_job_name.setdefault(job_name(step_name), checkpoint) != checkpoint:
-                raise _same_name_error(place, step_name)
+                raise same_name_error(place, step_name)
             models[step_name] = resolve_model(checkpoint, is_dry_run=is_dry_run)
         if not output.quiet:
             print(f"weights of {name}: {_describe_checkpoints(place, checkpoints)}", file=sys.stderr)
@@ -176,48 +216,24 @@ def _group_checkpoints(models: Mapping[str, ResolvedModel]) -> dict[str, list[st
     return groups
 
 
-def _list_trained_row_warnings(models: Mapping[str, ResolvedModel], section: Mapping[str, Any]) -> list[str]:
+def _list_followed_runs(places: Mapping[str, str]) -> dict[str, str]:
+    """Return the run of each followed training, by the training's name."""
+    trainings, _ = find_trainings(places)
+    return {name: place.rpartition(":")[0] for name, place in trainings.items()}
+
+
+def _list_trained_row_warnings(run_by_model: Mapping[str, str], section: Mapping[str, Any]) -> list[str]:
     """Return warnings about the models whose run was trained on the rows of an evaluated task."""
     runs: dict[str, list[str]] = {}
-    for name, model in models.items():
-        if model.run:
-            runs.setdefault(storage.absolute(model.run), []).append(name)
+    for name, run in run_by_model.items():
+        if run:
+            runs.setdefault(storage.absolute(run), []).append(name)
     warnings = []
     for run, names in runs.items():
         listed = ", ".join(names) if len(names) <= _MAX_LISTED else f"{names[0]}, …, {names[-1]}"
         texts = describe_trained_tasks(run, section["tasks"], section["sheet"])
         warnings += [f"{listed}: {text}" for text in texts]
     return warnings
-
-
-def _same_name_error(place: str, name: str) -> ConfigError:
-    return ConfigError("two models have the same name", where=place, got=name, fix="name them: NAME=MODEL")
-
-
-def name_models(models: Sequence[str]) -> dict[str, str]:
-    """Return each MODEL by its name, given arguments of the form ``[NAME=]MODEL``.
-
-    The default name is the shortest suffix of the model's path that is unique.
-
-    >>> list(name_models(["team/small", "a/model.gguf", "b/model.gguf", "mine=runs/x"]))
-    ['small', 'a/model', 'b/model', 'mine']
-    """
-    places: dict[str, str] = {}
-    paths = [hub_name(text).rstrip("/").removesuffix(".gguf").split("/") for text in models]
-    for text, parts in zip(models, paths, strict=True):
-        name, equals, place = text.partition("=")
-        has_explicit_name = equals and "/" not in name and not storage.exists(storage.absolute(text))
-        if not has_explicit_name:
-            suffixes = (parts[-count:] for count in range(1, len(parts) + 1))
-            unique_suffixes = (
-                suffix for suffix in suffixes if sum(path[-len(suffix) :] == suffix for path in paths) == 1
-            )
-            name = "/".join(next(unique_suffixes, parts))
-            place = text
-        if job_name(name) in map(job_name, places):
-            raise _same_name_error(text, name)
-        places[name] = place
-    return places
 
 
 def default_run_dir(
@@ -245,21 +261,6 @@ def _device(device: str, placement: PlacementOptions) -> dict[str, Any]:
         raise ConfigError("no GPU is visible on this machine", where="--device cuda", fix=fix)
     uses_gpu = device == "cuda" or (has_gpus and not device)
     return {"engine": {"device": device or "auto"}, "resources": {"gpus": int(uses_gpu)}}
-
-
-def _recipe(inputs_by_model: Mapping[str, tuple[str, str]], section: Mapping[str, Any]) -> Values:
-    """Build the evaluation's recipe from each model's checkpoint and tokenizer, given by model name."""
-    inputs = {}
-    models = {}
-    for name, (checkpoint, tokenizer) in inputs_by_model.items():
-        model_input = f"model-{job_name(name)}"
-        tokenizer_input = f"tokenizer-{job_name(name)}"
-        inputs[model_input] = checkpoint
-        if tokenizer:
-            inputs[tokenizer_input] = tokenizer
-        models[name] = {"checkpoint": model_input, "tokenizer": tokenizer_input if tokenizer else model_input}
-    mapping = {"name": "evaluate", "inputs": inputs, "jobs": {}, "benchmarks": {**section, "models": models}}
-    return Values(mapping, Place(COMMAND))
 
 
 def _check_endpoint_options(places: Mapping[str, str], options: EvaluationRunOptions) -> None:
@@ -317,53 +318,3 @@ def _served_recipe(
         mapping["secrets"] = {_KEY_VARIABLE: storage.absolute(options.api_key_file)}
     models = {name: {"endpoint": {**endpoint, "model": served}} for name, served in names.items()}
     return Values(mapping | {"benchmarks": {**section, "models": models}}, Place(COMMAND))
-
-
-def _name_inputs(model: ResolvedModel, tokenizer: str) -> tuple[str, str]:
-    """Return the recipe inputs for a model's weights and for its tokenizer.
-
-    The second is empty if the model includes its tokenizer.
-    """
-    if model.is_adapter:
-        return model.url + model.typed_options, tokenizer
-    # A model of a run: without --tokenizer, try an imported tokenizer, then one that the job inherited, and
-    # last the run's own.
-    if model.run:
-        if not tokenizer and ends_in_imported_tokenizer(model.run):
-            tokenizer = find_tokenizer(f"{model.run}:{model.job}")
-        if not tokenizer and not has_tokenizer(find_run_with_tokenizer(model.run)):
-            tokenizer = find_inherited_tokenizer(folders_of(model.run)[model.job])
-        return model.result or model.url, tokenizer or _last_tokenizer(find_run_with_tokenizer(model.run))
-    # A model given by its path.
-    if not storage.list_files(model.url):
-        raise InputError(
-            "no model was found: the path does not exist",
-            where=model.place,
-            got="no such file or folder",
-            fix="check the path",
-        )
-    if tokenizer or is_external(model.url) or model.state is None:
-        return model.url + model.typed_options, tokenizer
-    # Use the tokenizer of the job that saved the checkpoint, or the checkpoint's copy, or a folder beside it.
-    if found_tokenizer := find_tokenizer(model.url):
-        return model.url, found_tokenizer
-    sibling_folder = storage.join(model.url.rstrip("/").rpartition("/")[0], "tokenizer")
-    if not storage.list_files(sibling_folder):
-        raise InputError(
-            "no tokenizer was found for the checkpoint", where=model.place, fix="pass --tokenizer PATH"
-        )
-    return model.url, sibling_folder
-
-
-def _last_tokenizer(run: str) -> str:
-    """Return ``RUN:job.tokenizer`` for the last complete job of a run that wrote a tokenizer."""
-    results = results_of(folders_of(storage.absolute(run)).values())
-    if not (found := [result for result in results if result.endswith(".tokenizer")]):
-        raise InputError(
-            "the run has no tokenizer",
-            where=run,
-            expected="a complete job that wrote a tokenizer",
-            fix=TOKENIZER_FIX,
-        )
-    refuse_swept(storage.absolute(run), found[-1].partition(".")[0], "tokenizer")
-    return f"{run}:{found[-1]}"

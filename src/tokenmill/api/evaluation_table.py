@@ -103,8 +103,9 @@ def show_scores(
     """
     folders = folders_of(storage.absolute(run_dir))
     job_urls = {name: folder.url for name, folder in folders.items()}
-    ranking_folder = folders[RANKING_JOB]
-    if (manifest := ranking_folder.manifest()) is None:
+    ranking_folder = folders.get(RANKING_JOB)  # a run that follows a training has none before a checkpoint
+    manifest = ranking_folder.manifest() if ranking_folder else None
+    if ranking_folder is None or manifest is None:
         print("submitted; the same command prints the table when the jobs are complete", file=sys.stderr)
         return Evaluation(run_dir=run_dir, _job_urls=job_urls)
     results = read_ranked_results(folders)

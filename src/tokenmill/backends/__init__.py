@@ -11,7 +11,7 @@ backends implement the executor interface of ``executors.launch``.
 
 ``pool/`` runs the workers of one node, for both ``processes`` and ``slurm``. ``queues`` gives commands access
 to a scheduler's queue, and ``controllers`` submits a driver as a job. ``stopping`` gives a training job on
-this machine time to save a checkpoint.
+this machine time to save a checkpoint. ``subscribers`` wakes the evaluations that follow a training.
 
 >>> from tokenmill.backends.local import LocalExecutor
 >>> LocalExecutor().name

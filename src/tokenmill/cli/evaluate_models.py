@@ -11,8 +11,9 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
+from tokenmill.api.evaluation_models import name_models
 from tokenmill.api.evaluation_options import BenchmarkOptions, EvaluationRunOptions
-from tokenmill.api.evaluation_run import default_run_dir, name_models, score_models
+from tokenmill.api.evaluation_run import default_run_dir, score_models
 from tokenmill.api.evaluation_table import Evaluation
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, print_warning
@@ -61,6 +62,8 @@ def evaluate_models(
 
     Benchmarks are downloaded once. If an evaluation is interrupted, the same command continues it. With the
     same --run-dir, only new models and checkpoints are scored.
+
+    To score each checkpoint while a training runs: tokenmill evaluate RUN --follow
 
     To compare two runs that have been scored: tokenmill evaluate compare RUN_A RUN_B
 

@@ -37,7 +37,7 @@ from tokenmill.base.environment import use_variable, variable
 from tokenmill.base.installer import install_hint
 from tokenmill.base.quantities import Quantity, classify_field, parse_duration, parse_size
 from tokenmill.errors import ConfigError, FixScope, MissingExtraError
-from tokenmill.migrations.entries import current_entry
+from tokenmill.migrations.entries import current_entry, explain_removal
 
 T = TypeVar("T")
 Path = tuple[str, ...]
@@ -602,6 +602,8 @@ def load_entry(
         ConfigError: no such module or function, or its config is not annotated with a dataclass.
         MissingExtraError: an optional package that the entry imports is not installed.
     """
+    if replacement := explain_removal(entry):
+        raise ConfigError("this entry was removed", where=where, got=entry, fix=replacement)
     module_name, _, name = current_entry(entry).rpartition(".")
     if not all(module_name.split(".")) or entry.count(".") > _MAX_PACKAGE_DEPTH:
         raise ConfigError(

@@ -89,7 +89,7 @@ class InTrainingConfig:
                     "this setting does not work with evaluation during training",
                     where=option,
                     expected=expected,
-                    fix="evaluate the checkpoints in a separate job: tokenmill.evaluation.follow",
+                    fix="evaluate the checkpoints in separate jobs: tokenmill evaluate RUN --follow",
                 )
 
 

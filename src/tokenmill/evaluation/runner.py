@@ -127,7 +127,7 @@ def run(config: EvaluateConfig, task: Task) -> None:
         _write_results(header, records, task, checkpoint_name)
 
 
-@role("evaluation_part")
+@role("score_merge")
 @ports(lambda _: Ports(needs=("details",), gives=("results",)))
 def run_merge(config: DetailsMergeConfig, task: Task) -> None:
     """Merge the details of all shards into one results file per checkpoint.

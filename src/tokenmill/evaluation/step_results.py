@@ -1,6 +1,6 @@
 """Store the evaluation results of each training step while the training job is running.
 
-``in_training`` and ``follow`` use this module. They write to the job's progress folder, where the files
+``in_training`` uses this module. It writes to the job's progress folder, where the files
 survive a failed attempt. The details are written first, so a results file marks a step as done. At the end,
 the files become the job's outputs, laid out as in an evaluation of many checkpoints:
 

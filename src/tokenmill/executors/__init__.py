@@ -9,6 +9,7 @@ back end::
     adapter               gives an executor default behaviour for the optional protocols (capabilities)
     refusals              the reasons to refuse a run, which an executor returns before the run starts
     worker                one task; it works through shards (array) or as one rank (gang_rank)
+    merging               the jobs that combine scores, which the last task of an evaluation runs
     attempt               calls the entry, ``run(config, task)``, and commits its outputs
     attempt_end           records how an attempt ended, also after a hang
     task_process          the secrets, output and environment variables of a task

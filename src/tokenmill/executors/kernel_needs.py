@@ -18,7 +18,7 @@ _SECTION_BY_ROLE = {
         "generating-on-cpu",
     ),
     **dict.fromkeys(("sft", "dpo"), "generating-on-cpu"),  # these generate answers for their final report
-    **dict.fromkeys(("evaluation", "checkpoint_evaluation"), "scoring-on-one-core"),
+    "evaluation": "scoring-on-one-core",
 }
 """For each job role that runs a model, the section of ``base/jit/signatures.txt`` with its kernels."""
 

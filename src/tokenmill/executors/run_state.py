@@ -6,7 +6,7 @@ of tasks that was submitted last).
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from tokenmill import storage
@@ -21,6 +21,7 @@ from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.reporting.telemetry import Number
+from tokenmill.run_folder.subscriptions import FOLLOWING_ROLE
 
 BEING_CANCELLED = "it is being cancelled: its tasks have not stopped yet"
 State = Literal["waiting", "planned", "running", "complete", "failed", "cancelled", "stopped"]
@@ -77,6 +78,9 @@ def job_status(folder: JobFolder, *, driven: bool = True, queue: QueueAnswer | N
     manifest = folder.manifest()
     if manifest is None:
         status = _incomplete_status(folder, driven, queue)
+        if status.state == "waiting" and not status.message and folder.job.kind.role == FOLLOWING_ROLE:
+            state, message = _following_state(folder, queue, is_driven=driven)
+            status = replace(status, state=state, message=message)
         # The job may have completed and left the queue since the manifest was first read.
         manifest = folder.manifest() if status.state == "stopped" else None
         if manifest is None:
@@ -207,6 +211,13 @@ def _unsubmitted_state(
     if state == "waiting":  # it waits for a parent job, whose status shows the dependency
         return state, ""
     return state, f"it will be submitted once the dependency {dependency} is met"
+
+
+def _following_state(folder: JobFolder, queue: QueueAnswer | None, *, is_driven: bool) -> tuple[State, str]:
+    """Return the state and message of the job through which a run follows a training."""
+    if is_driven or (queue is not None and queue.has_controller()):
+        return "waiting", "it waits for the training's next checkpoint, or for its end"
+    return "stopped", f"new checkpoints are held, but nothing scores them; {resume_hint(folder)}"
 
 
 def _with_last_failure(folder: JobFolder, message: str) -> str:

@@ -32,8 +32,9 @@ from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
 from tokenmill.executors.gang_rank import work_gang
 from tokenmill.executors.gangs.ending import holds_nccl, leave_nccl, report_exit
-from tokenmill.executors.launch import SURPLUS_MARK, is_queued
+from tokenmill.executors.launch import SURPLUS_MARK, Launch, is_queued, launches_of, new_token, record_intent
 from tokenmill.executors.leasing import list_unfinished
+from tokenmill.executors.merging import list_due_merges, runs_merges
 from tokenmill.executors.stop import Stop, find_seconds_left
 from tokenmill.executors.task_process import (
     collect_less_often,
@@ -42,7 +43,7 @@ from tokenmill.executors.task_process import (
     log_to_stdout,
 )
 from tokenmill.run_folder.files.logs import uploading_logs
-from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.files.paths import has_manifest, is_run
 from tokenmill.run_folder.files.versions import check_code
 from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.ledger import JobFolder
@@ -223,6 +224,7 @@ def _work_with_peers(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
 def finish_array(folder: JobFolder, launch: str, stop: Stop) -> int:
     """Publish the manifest if every shard is done, and return the exit code of a task or a pool."""
     if finish_if_complete(folder, launch):
+        _run_merges(folder, launch)
         return EXIT_DONE
     if folder.quarantined():  # shards that have used up their retries
         if not list_unfinished(folder):  # the pending tasks would only delay the report of the failure
@@ -249,9 +251,38 @@ def _end_surplus(folder: JobFolder, launch: str) -> None:
     with contextlib.suppress(OSError):  # only the task that deletes the mark continues
         mark = storage.local_path(folder.at("submissions", launch, SURPLUS_MARK))
         mark.unlink()
-        command = python_command("-m", "tokenmill.backends.slurm.cluster.surplus", folder.url, launch)
-        if subprocess.run(command, check=False).returncode:
+        if not _cancel_pending(folder, launch):
             mark.touch()  # the next task that ends tries again
+
+
+def _cancel_pending(folder: JobFolder, launch: str) -> bool:
+    """Release the dependents of a SLURM launch and cancel its pending tasks. Return whether that worked."""
+    command = python_command("-m", "tokenmill.backends.slurm.cluster.surplus", folder.url, launch)
+    return subprocess.run(command, check=False).returncode == 0
+
+
+def _run_merges(folder: JobFolder, launch: str) -> None:
+    """In one task of a queued launch, run the merges that follow its complete job (see ``merging``)."""
+    if not (runs_merges(folder.job.kind) and is_queued(folder, launch) and has_manifest(folder.url)):
+        return
+    if folder.intent(launch).get("allocation") or not is_run(folder.run_url):  # its own driver starts them
+        return
+    if not storage.publish_once(folder.at("submissions", launch, "merged.json"), b"{}", durable=False):
+        return
+    for merge in list_due_merges(folder):
+        slurm_launches = [
+            queued.token
+            for queued in launches_of(merge)
+            if merge.intent(queued.token).get("executor") == "slurm" and not queued.allocation
+        ]
+        own_launch = Launch(token=new_token(), folder=merge, num_tasks=1)
+        record_intent(own_launch, "local")
+        merge.redactor = folder.redactor
+        # The stop request that tells the tasks of a complete job to exit is not meant for the merge.
+        work_array(merge, TaskPosition(launch=own_launch.token), Stop(), None)
+        if merge.finish(own_launch.token) and shutil.which("squeue"):
+            for token in slurm_launches:
+                _cancel_pending(merge, token)
 
 
 def check_version(folder: JobFolder) -> None:

@@ -25,6 +25,12 @@ from tokenmill.config.yaml_values import format_value
 from tokenmill.errors import TokenmillError
 from tokenmill.operations.curves.logged_steps import read_logged_steps
 from tokenmill.operations.seeds.groups import describe_verdict, group_seeds, is_seed
+from tokenmill.operations.sweep_measures import (
+    Measures,
+    join_measures,
+    name_primary_scores,
+    read_followed_scores,
+)
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.jobs.ports import role_of_entry
@@ -61,6 +67,8 @@ class _Copy:
     state: str
     numbers: Mapping[str, float] = field(default_factory=dict)
     """The last value of each metric. If the job kept its best step as its result, later steps are ignored."""
+    measures: Mapping[str, float] = field(default_factory=dict)
+    """The loss on each validation set, and the primary score of each benchmark."""
     lines: Mapping[str, list[list[float]]] = field(default_factory=dict)
     """The [step, value] points of each metric that may be plotted. Empty if the job has not started."""
     loss_scale: Mapping[str, str] = field(default_factory=dict)
@@ -72,9 +80,10 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
 
     The keys are ``metric``, ``mode``, ``figures``, ``rows`` and ``groups``. A row describes one copy of a
     job. It has ``job``, ``origin``, ``values`` (the swept values as text), ``settings`` (the same values with
-    their own types), ``overrides``, ``state``, ``value``, ``num_parameters`` and ``is_best``, which marks the
-    best value of any seed. The best row of each origin comes first. ``groups`` holds the result of
-    ``group_seeds`` for each origin that depends on a swept seed.
+    their own types), ``overrides``, ``state``, ``value``, ``measures`` (the member's other validation
+    losses and scores), ``num_parameters`` and ``is_best``, which marks the best value of any seed. The best
+    row of each origin comes first. ``groups`` holds the result of ``group_seeds``
+    for each origin that depends on a swept seed.
 
     Args:
         run_url: the folder of the run.
@@ -114,9 +123,10 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
     rows = []
     seed_groups = []
     all_copies = [copy for copies in copies_by_origin.values() for copy in copies]
+    measures = join_measures(run_url, sweep, {copy.name: copy.measures for copy in all_copies})
     for origin in origins_with_metric or candidates[-1:]:
         copies_by_origin[origin] = _rank(copies_by_origin[origin], metric, mode)
-        origin_rows = _build_rows(copies_by_origin[origin], metric, all_copies)
+        origin_rows = _build_rows(copies_by_origin[origin], metric, all_copies, measures)
         rows += origin_rows
         seed_groups += _add_tables(report, origin_rows, metric, mode)
     for copies in copies_by_origin.values():
@@ -215,9 +225,13 @@ def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy
         key: url for key, url in output_urls.items() if key.startswith("results/") and storage.exists(url)
     }
     numbers = dict(manifest["counters"])
+    primary_names = []
     # A job that evaluates several checkpoints has a file for each step, and the last one counts.
     if result_files := sorted(key for key in result_urls if key.endswith(".json")):
-        numbers |= _read_scores(result_urls[result_files[-1]])
+        results = storage.read_json(result_urls[result_files[-1]])
+        if isinstance(results, Mapping) and results.get("format") == "tokenmill.results":
+            numbers |= _list_scores(results)
+            primary_names = name_primary_scores(results)
 
     # Add the logged metrics up to the step that the job has kept as its result. A later value replaces an
     # earlier one. If that step is 0, the values are those measured before the first step.
@@ -233,7 +247,13 @@ def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy
     if records and _has_non_finite_metric(records[-1]):
         return _Copy(name=name, job=job, state="diverged")
     loss_scale = _read_loss_scale(folder, output_urls)
-    return _Copy(name=name, job=job, state=state, numbers=numbers, loss_scale=loss_scale)
+    followed_scores = read_followed_scores(folder, result_step)
+    numbers = followed_scores | numbers
+    loss_names = [key for key in numbers if key.partition("/")[0] == "heldout_loss"]
+    measures = {
+        key: numbers[key] for key in (*loss_names, *primary_names, *followed_scores) if key in numbers
+    }
+    return _Copy(name=name, job=job, state=state, numbers=numbers, measures=measures, loss_scale=loss_scale)
 
 
 def _read_loss_scale(folder: JobFolder, output_urls: Mapping[str, str]) -> dict[str, str]:
@@ -265,11 +285,8 @@ def _has_non_finite_metric(last_record: Mapping[str, Any]) -> bool:
     return not all(_is_finite(last_record.get(name, 0.0)) for name in names)
 
 
-def _read_scores(url: str) -> dict[str, float]:
-    """Return the scores in a results file by ``BENCHMARK.METRIC``. Other file formats give no scores."""
-    results = storage.read_json(url)
-    if not isinstance(results, Mapping) or results.get("format") != "tokenmill.results":
-        return {}
+def _list_scores(results: Mapping[str, Any]) -> dict[str, float]:
+    """Return the scores in an evaluation's results by ``BENCHMARK.METRIC``."""
     return {
         f"{name}.{metric}": score["value"]
         for name, entry in {**results["tasks"], **results["groups"]}.items()
@@ -295,7 +312,9 @@ def _rank(copies: Sequence[_Copy], metric: str, mode: str) -> list[_Copy]:
     )
 
 
-def _build_rows(ranked: Sequence[_Copy], metric: str, all_copies: Sequence[_Copy]) -> list[dict[str, Any]]:
+def _build_rows(
+    ranked: Sequence[_Copy], metric: str, all_copies: Sequence[_Copy], measures: Measures
+) -> list[dict[str, Any]]:
     """Build a result row for each ranked copy of one job. ``all_copies`` holds the copies of all jobs."""
     return [
         {
@@ -306,6 +325,7 @@ def _build_rows(ranked: Sequence[_Copy], metric: str, all_copies: Sequence[_Copy
             "overrides": list(copy.job.overrides),
             "state": copy.state,
             "value": copy.numbers.get(metric),
+            "measures": {name: value for name, value in measures[copy.name].items() if name != metric},
             "num_parameters": _find_parameters(copy, all_copies),
             "is_best": metric in copy.numbers and copy.numbers[metric] == ranked[0].numbers[metric],
         }
@@ -359,11 +379,13 @@ def _add_tables(report: Report, rows: Sequence[_Row], metric: str, mode: str) ->
     groups = group_seeds(rows, mode) if any(map(is_seed, keys)) else []
     if groups:
         _add_group_table(report, groups, metric)
-    cells = [
-        [row["job"], *row["values"].values(), row["value"], _describe(row, may_be_best=not groups)]
-        for row in rows
-    ]
-    report.table(f"Sweep of {origin}", columns=["job", *_short_keys(keys), metric, "note"], rows=cells)
+    measure_names = list(dict.fromkeys(name for row in rows for name in row["measures"]))
+    cells = []
+    for row in rows:
+        numbers = [row["value"], *(row["measures"].get(name) for name in measure_names)]
+        cells.append([row["job"], *row["values"].values(), *numbers, _describe(row, may_be_best=not groups)])
+    columns = ["job", *_short_keys(keys), metric, *measure_names, "note"]
+    report.table(f"Sweep of {origin}", columns=columns, rows=cells)
     return groups
 
 

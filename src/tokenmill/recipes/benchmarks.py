@@ -553,28 +553,10 @@ class Benchmarking:
         title += f", first {options.limit:,} items" if options.limit else ""
         # The leaderboard words its suggestions either for the command or for the recipe's section.
         fix_style = "command" if self._place.source == COMMAND else "section"
-        inputs = {job: f"{job}.results" for jobs in results.values() for job in jobs}
-        config: dict[str, Any] = {
-            "models": results,
-            "columns": list(results),
-            "title": title,
-            "fixes": fix_style,
-        }
-        ranking = {
-            "entry": "tokenmill.evaluation.analysis.leaderboard.run",
-            "inputs": inputs,
-            "config": config,
-            "sharding": {"mode": "whole"},
-        }
+        ranking = build_ranking(results, details, {"title": title, "fixes": fix_style}, options.curves)
         if options.clean_scores is not None:
-            inputs[CLEAN_SCORES_JOB] = f"{CLEAN_SCORES_JOB}.clean"
-            config["clean_scores"] = CLEAN_SCORES_JOB
-        # Comparing several models also needs the details of their single items.
-        if len(results) > 1:
-            inputs |= {f"details-{job}": f"{job}.details" for jobs in details.values() for job in jobs}
-            config["details"] = {name: [f"details-{job}" for job in jobs] for name, jobs in details.items()}
-            config["curves"] = options.curves
-            ranking["resources"] = {"memory_bytes": _MEMORY_BYTES}
+            ranking["inputs"][CLEAN_SCORES_JOB] = f"{CLEAN_SCORES_JOB}.clean"
+            ranking["config"]["clean_scores"] = CLEAN_SCORES_JOB
         return ranking
 
     def _sampling(self) -> tuple[int, float]:
@@ -779,6 +761,30 @@ class Benchmarking:
             return f"--{key.replace('_', '-')} {text}".rstrip()
         is_list = key in ("tasks", "skip", "lengths")
         return f"--set 'benchmarks.{key}=[{text}]'" if is_list else f"--set benchmarks.{key}={text or 'true'}"
+
+
+def build_ranking(
+    results: _JobsByModel, details: _JobsByModel, options: Mapping[str, Any], curves: _JobsByModel | None
+) -> dict[str, Any]:
+    """Return the leaderboard job, given the jobs that write each model's results and details.
+
+    ``options`` are further keys of its config, and ``curves`` lists the models of each training run.
+    """
+    inputs = {job: f"{job}.results" for jobs in results.values() for job in jobs}
+    config: dict[str, Any] = {"models": results, "columns": list(results), **options}
+    ranking = {
+        "entry": "tokenmill.evaluation.analysis.leaderboard.run",
+        "inputs": inputs,
+        "config": config,
+        "sharding": {"mode": "whole"},
+    }
+    # Comparing several models also needs the details of their single items.
+    if len(results) > 1:
+        inputs |= {f"details-{job}": f"{job}.details" for jobs in details.values() for job in jobs}
+        config["details"] = {name: [f"details-{job}" for job in jobs] for name, jobs in details.items()}
+        config["curves"] = curves
+        ranking["resources"] = {"memory_bytes": _MEMORY_BYTES}
+    return ranking
 
 
 def _find_planned_columns(model: BenchmarkedModel, jobs: Jobs) -> Mapping[str, str]:

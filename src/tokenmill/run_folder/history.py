@@ -119,6 +119,10 @@ class Segment:
     last_step: float
     """The step from which the next segment starts; infinity in the newest segment."""
 
+    def includes(self, folder_name: str, step: int) -> bool:
+        """Return whether a step that a job folder has trained is part of this segment."""
+        return folder_name == self.folder.folder_name and self.start.step <= step <= self.last_step
+
 
 class TrainingHistory:
     """The history of the training run that ends in a job folder. Files are read on first use."""

@@ -8,6 +8,8 @@ training job first places a hold on it. Each hold is one file, named after the s
 A holder may be killed, so holds expire by themselves: a command's hold after a day, and a job's hold when the
 job is complete. Two kinds last longer. The last checkpoint before the learning rate decay is held
 permanently, and the base model of a fine-tuning is held for as long as the fine-tuning's job folder exists.
+
+An evaluation that follows the training holds all checkpoints that it has not scored (see ``subscriptions``).
 """
 
 import atexit
@@ -18,11 +20,12 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
+from tokenmill.run_folder.files.checkpoint_index import list_steps, step_folder
 from tokenmill.run_folder.files.paths import (
     has_manifest,
     is_job,
@@ -34,6 +37,7 @@ from tokenmill.run_folder.files.paths import (
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.subscriptions import identify_checkpoint, list_subscriptions, read_subscription
 
 BEFORE_DECAY = "before the decay"
 IN_USE = "in use"
@@ -63,11 +67,21 @@ def hold_for_command(progress_url: str, step: int) -> None:
 
 
 @atexit.register
-def release_command_holds() -> None:
-    """Release the checkpoint holds that this process placed with ``hold_for_command``."""
-    while _command_holds:
+def release_command_holds(num_kept: int = 0) -> None:
+    """Release the holds that this process placed with ``hold_for_command``, except the first ``num_kept``."""
+    while len(_command_holds) > num_kept:
         with contextlib.suppress(TokenmillError, OSError):  # the hold expires in any case
             storage.remove(_command_holds.pop())
+
+
+@contextlib.contextmanager
+def releasing_command_holds() -> Iterator[None]:
+    """Release the holds that ``hold_for_command`` places within the block when the block ends."""
+    num_earlier = len(_command_holds)
+    try:
+        yield
+    finally:
+        release_command_holds(num_earlier)
 
 
 def hold_for_jobs(folders: Iterable[JobFolder]) -> None:
@@ -100,7 +114,7 @@ def _hold_for_job(reader: JobFolder, url: str, *, is_lasting: bool) -> None:
 
 def read_holds(progress_url: str) -> dict[int, str]:
     """Return the steps whose checkpoints are protected from deletion, each with the reason."""
-    reasons: dict[int, str] = {}
+    reasons = dict.fromkeys(_list_unscored_steps(progress_url), IN_USE)
     for name in storage.list_names(storage.join(progress_url, _FOLDER)):
         step = name.partition("-")[0]
         if not step.isdecimal() or reasons.get(int(step)) == BEFORE_DECAY:
@@ -114,6 +128,23 @@ def read_holds(progress_url: str) -> dict[int, str]:
             if storage.exists(url):  # an unreadable hold still protects its checkpoint
                 reasons[int(step)] = IN_USE
     return reasons
+
+
+def _list_unscored_steps(progress_url: str) -> set[int]:
+    """Return the steps whose checkpoints an evaluation that follows the training has yet to score."""
+    steps = set()
+    for url in list_subscriptions(progress_url.rpartition("/")[0]):
+        try:
+            subscription = read_subscription(url)
+            if not subscription.is_in_force():
+                continue
+            seen = subscription.seen
+        except (TokenmillError, OSError):  # an unreadable record still protects the checkpoints
+            seen = ()
+        for step in list_steps(progress_url):
+            if identify_checkpoint(step_folder(progress_url, step)) not in seen:
+                steps.add(step)
+    return steps
 
 
 def _is_valid(hold: Mapping[str, Any], progress_url: str) -> bool:

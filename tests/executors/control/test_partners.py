@@ -1,8 +1,5 @@
 """A trainer and its sampler on the GPUs of one machine."""
 
-from dataclasses import replace
-from types import SimpleNamespace
-
 import pytest
 from sharing_jobs import make_job, make_recipe, read_marks
 
@@ -11,8 +8,6 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.errors import JobError, SubmissionError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.control.partners import MachineRoom
-from tokenmill.run_folder.graph import lay_out
 
 GPU = {"gpus": 1, "max_attempts": 1}
 
@@ -52,11 +47,3 @@ def test_a_sampler_does_not_wait_for_a_trainer_that_has_failed(tmp_path):
     with pytest.raises(JobError) as raised:
         run_recipe(make_recipe(trainer, sampler), str(tmp_path / "run"), ProcessesExecutor(2))
     assert raised.value.got == "t: ValueError: this shard cannot be done"
-
-
-def test_checkpoint_follower_gets_no_gpu_until_its_training_job_is_running(tmp_path):
-    follower = replace(make_job(tmp_path, "f", resources=GPU), config={"folder": "t", "last_step": 9})
-    nodes = lay_out(make_recipe(follower, make_job(tmp_path, "t", ranks=1, resources=GPU)), str(tmp_path))
-    progress = {"t": SimpleNamespace(launches=[SimpleNamespace(token="a")])}
-    room = MachineRoom(nodes, ProcessesExecutor(2), progress, lambda _: True)
-    assert [room.count_tasks(follower, 1, live) for live in (set(), {"a"})] == [0, 1]

@@ -48,7 +48,7 @@ Other libraries may create a random generator or a connection at import.
 _FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 """Threads that do not make a fork unsafe. Arrow's allocator handles forks and works without its thread."""
 _GPU_DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dxg")
-_SMALL_ROLES = ("import", "examples", "evaluation_part", "analysis", "leaderboard")
+_SMALL_ROLES = ("import", "examples", "evaluation_part", "score_merge", "analysis", "leaderboard")
 """Roles of jobs that have torch loaded, but run no model unless they read a checkpoint."""
 _TRIAL_SECONDS = 300
 _inherited_modules: set[str] = set()

@@ -33,6 +33,7 @@ from tokenmill.backends.slurm.commands.client import cancel_jobs, run_client, su
 from tokenmill.backends.slurm.commands.clusters import current_cluster
 from tokenmill.backends.slurm.commands.headers import read_headers, read_token
 from tokenmill.backends.slurm.commands.retry import submit_with_retries
+from tokenmill.backends.slurm.commands.sleeping_gates import announce_gate, plan_sleep
 from tokenmill.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.backends.slurm.scripts.request import Need, request_flags
 from tokenmill.backends.slurm.scripts.script import NAME_PREFIX, escaped, exported, header_line, setup_lines
@@ -202,9 +203,10 @@ def _header(controller: Controller, executor: Submitter, after: Sequence[str]) -
 def _may_await_remote_work(gate: Controller, executor: Submitter) -> bool:
     """Return whether a gate may be waiting for work that is not a SLURM job on its cluster.
 
-    That is possible if the site has several clusters, or if the run depends on another run that is active.
+    That is possible if the site has several clusters, or if the run depends on another run that is active,
+    or follows a training that cannot wake it.
     """
-    if len(executor.fitted_site.clusters) > 1:
+    if len(executor.fitted_site.clusters) > 1 or plan_sleep(gate.run_url).must_poll:
         return True
     dependency = read_open_dependency(gate.run_url)
     if dependency is None:
@@ -329,6 +331,8 @@ def _submit(controller: Controller, executor: Submitter, after: Sequence[str]) -
     storage.write_atomic(storage.join(controller.url, "receipt.json"), storage.dump_json(receipt))
     if controller.kind != OUTCOME_KIND:
         outcome.postpone_outcome_job(controller.run_url)
+    if controller.kind == "gate" and not controller.is_standby:
+        announce_gate(controller.run_url, job_id, controller.name)
     return job_id
 
 
@@ -562,14 +566,17 @@ def _has_open_job(run_url: str) -> bool:
 
 
 def _awaited_ids(run_url: str, executor: Submitter) -> list[str]:
-    """Return the job ids that a gate waits for: the run's live jobs and those of its dependency."""
+    """Return the job ids that a gate waits for: the run's live jobs and those of its dependency.
+
+    A run that follows a training, and has scored all checkpoints so far, waits for the training's jobs.
+    """
     launches = [launch for folder in _list_incomplete(run_url) for launch in launches_of(folder)]
     live_tokens = executor.live(launches)  # None if squeue does not answer; then any launch may be live
     live_launches = [launch for launch in launches if live_tokens is None or launch.token in live_tokens]
     # A SLURM job can depend only on jobs of its own cluster.
     local_launches = [launch for launch in live_launches if _is_on_current_cluster(launch)]
     launch_ids = [job_id for launch in local_launches for job_id in executor.job_ids(launch)]
-    return [*launch_ids, *list_dependency_ids(run_url)]
+    return [*launch_ids, *list_dependency_ids(run_url), *plan_sleep(run_url).job_ids]
 
 
 def controller_names(run_url: str) -> list[str]:

@@ -17,6 +17,7 @@ from tokenmill.operations.curves.figures import choose_charts
 from tokenmill.operations.curves.labels import HELDOUT_PREFIX, place_heldout
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.history import TrainingHistory
+from tokenmill.run_folder.subscriptions import read_scores
 
 _MAX_IDLE_BYTES = 100_000_000
 """Memory limit for the curves that no page is following. A million steps take about this much."""
@@ -60,7 +61,8 @@ class ChartSource:
         now = training.run.now
         key = ("series", training.job, options)
         view = now.jobs[training.job]
-        version = (now.stage(training.job), view.status.message, view.training and view.training.step)
+        scores = read_scores(now.folder(training.job).url)  # they may arrive after the job has ended
+        version = (now.stage(training.job), view.status.message, view.training and view.training.step, scores)
         # The cache entry starts as an empty dict, which is filled in place below.
         cached_series: dict[str, Any] = training.run.remember(key, version, dict)
         with self._lock:

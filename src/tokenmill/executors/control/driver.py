@@ -52,6 +52,7 @@ from tokenmill.executors.control.takeover import refuse_other_release
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.demands import JobSize, OpenJob
 from tokenmill.executors.launch import STOPPED_MARK, Executor, Launch, check_recorded, launches_of, new_token
+from tokenmill.executors.merging import find_unqueued_merges
 from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.refusals import check_detach
@@ -69,6 +70,7 @@ from tokenmill.run_folder.removals import (
     refuse_unfinished,
 )
 from tokenmill.run_folder.restarts import restart_mismatched_jobs, warn_of_replaced_versions
+from tokenmill.run_folder.subscriptions import FOLLOWING_ROLE
 
 _FOLD_SECONDS = 30.0
 """Interval at which small commit records are folded, that is packed into one file."""
@@ -139,6 +141,7 @@ def run_recipe(
         driver = Driver(nodes, executor, lock)
         driver.is_gate = detach and is_successor
         driver.is_unusable = scope.is_unusable
+        driver.awaits_checkpoint = scope.awaits_checkpoint
 
         def should_leave() -> bool:
             if detach and driver.may_detach(scope):
@@ -176,6 +179,7 @@ class Driver:
         is_queued: whether work is left, but this driver has submitted all of it that it can for now.
         is_gate: whether this driver is a gate, which submits what it can and exits.
         is_unusable: as in ``DriverScope``. The jobs that depend on such a job are not run.
+        awaits_checkpoint: as in ``DriverScope``.
     """
 
     def __init__(
@@ -192,6 +196,7 @@ class Driver:
         self.is_queued = False
         self.is_gate = False
         self.is_unusable = DriverScope().is_unusable
+        self.awaits_checkpoint = DriverScope().awaits_checkpoint
         self._lock = reign or DriverLock()
         self._clock = clock
         self._size_of = size_of or Forecast(nodes).size
@@ -205,6 +210,7 @@ class Driver:
         self._complete: dict[str, JobStatus] = {}
         self._unusable: set[str] = set()
         self._busy = list(nodes)  # jobs that need another tick
+        self._merges = find_unqueued_merges(nodes) if executor.queues else {}
 
         # The driver delegates each special concern to one of these helpers.
         self._shared = SharedLaunches(nodes, self._adapter, self._progress)  # jobs that share an allocation
@@ -237,8 +243,13 @@ class Driver:
 
         # Parents come first and new launches join `live`, so a child can be queued in its parent's tick.
         busy = []
-        for name in self.nodes:
-            is_busy = self._advance(name, live)
+        for name, node in self.nodes.items():
+            if (
+                node.job.kind.role == FOLLOWING_ROLE
+            ):  # it is never launched, and only keeps the driver ticking
+                is_busy = self.awaits_checkpoint() and not any(map(self._has_failed, self.nodes))
+            else:
+                is_busy = self._advance(name, live)
             if is_busy:
                 busy.append(name)
         self._busy = busy
@@ -327,6 +338,8 @@ class Driver:
         """
         if not self._should_launch(node, progress) or not self._parents_allow(node, live):
             return False
+        if not progress.launches and self._is_left_to_parents(node.job.name, live):
+            return self._are_parents_complete(node)
         if not self._capacity.has_slot(node.job.name, live) or self._clock() < progress.not_before:
             return True
         return self._launch(node, live)
@@ -418,7 +431,7 @@ class Driver:
         for name in jobs:
             node = self.nodes[name]
             progress = self._progress[name]
-            if is_occupied(progress, live):  # it has a launch already
+            if is_occupied(progress, live) or node.job.kind.role == FOLLOWING_ROLE:
                 continue
             self._watch.record_losses(node, progress, live)
             if not self._has_failed(name) and node.folder.num_idle_launches() < MAX_IDLE_LAUNCHES:
@@ -442,6 +455,11 @@ class Driver:
             if self._adapter.scheduler and storage.exists(storage.join(newest.url, STOPPED_MARK)):
                 return False
         return True
+
+    def _is_left_to_parents(self, name: str, live: set[str]) -> bool:
+        """Return whether a job is a merge that a task of an earlier job may still run (see ``merging``)."""
+        launches = [launch for host in self._merges.get(name, ()) for launch in self._progress[host].launches]
+        return any(not launch.allocation for launch in _select_live(launches, live))
 
     def _are_parents_complete(self, node: Node) -> bool:
         return all(parent in self._complete for parent in node.parents)

@@ -77,11 +77,6 @@ class MachineRoom:
         """Return how many of a job's tasks may start now, keeping GPUs free for trainer and sampler pairs."""
         if self._gpus is None or not job.resources.mean_gpus:
             return num_tasks
-        # A job that evaluates checkpoints waits for the training job, so it must not take that job's GPUs.
-        training_job = job.partner if job.kind.role == "checkpoint_evaluation" else ""
-        is_training_unfinished = training_job in self._nodes and self._can_still_run(training_job)
-        if is_training_unfinished and not self._is_running(training_job, live):
-            return 0
 
         # While one job of a pair runs, the other job of that pair gets the GPUs first.
         if awaited := self._find_awaited(live):

@@ -65,6 +65,8 @@ class DriverScope:
     """Whether cancelled jobs stay cancelled, because SLURM and not a user is repeating the command."""
     is_unusable: Callable[[JobStatus], bool] = lambda status: False
     """Returns whether the result of a complete job is so wrong that no other job may read it."""
+    awaits_checkpoint: Callable[[], bool] = lambda: False
+    """In a run that follows a training, returns whether the driver should stay for the next checkpoint."""
 
 
 @dataclass(frozen=True)

@@ -114,7 +114,7 @@ def find_all(name: StepName, where: str) -> list[SavedStep]:
         _hold(history.models)
         if all(saved == history.result or has_index(saved.url) for saved in history.models):
             break
-    usable = [saved for saved in history.models if _can_be_model(saved)]
+    usable = [saved for saved in history.models if can_be_model(saved)]
     if not usable:
         raise InputError(
             f"the training job {history.folder.job.name} has no checkpoint that is a whole model",
@@ -122,7 +122,7 @@ def find_all(name: StepName, where: str) -> list[SavedStep]:
             fix=f"tokenmill status {shlex.quote(name.run)} --checkpoints; with --keep-steps N, a fine-tuning "
             "job keeps whole models",
         )
-    if left_out := [str(saved.step) for saved in history.models if not _can_be_model(saved)]:
+    if left_out := [str(saved.step) for saved in history.models if not can_be_model(saved)]:
         warn_once(
             f"{name} skips the steps {', '.join(left_out)}, whose checkpoints have only adapters that "
             "cannot be merged; with --keep-steps N, a fine-tuning job keeps whole models"
@@ -293,7 +293,7 @@ def _hold(checkpoints: Iterable[SavedStep]) -> None:
             hold_for_command(saved.folder.at("progress"), saved.step)
 
 
-def _can_be_model(saved: SavedStep) -> bool:
+def can_be_model(saved: SavedStep) -> bool:
     """Return whether a checkpoint is a full model, or has adapters that can be merged into one."""
     job = saved.folder.job
     is_quantized = job.kind.select_options(job.config).get("nf4")

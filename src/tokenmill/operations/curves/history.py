@@ -5,7 +5,7 @@ checkpoint, the rows of later steps stay in the files but are no longer part of 
 are called *kept*.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +16,8 @@ from tokenmill.operations.curves.curve_files import HELDOUT_SAMPLE, CurveRows, R
 
 _MAX_MARKS = 2000
 """Maximum number of marks of each kind. No chart is wider than this many pixels."""
+ScoreCurves = Mapping[str, Mapping[int, float]]
+"""The value at each scored step, by metric."""
 
 
 @dataclass(frozen=True)
@@ -34,12 +36,15 @@ class Curves:
 
     Attributes:
         metrics: the sorted names of all measured metrics.
+        scores: the metrics that another run has measured on the job's checkpoints.
         num_rows: the number of rows. It grows with every step, so it shows whether anything is new.
     """
 
-    def __init__(self, parts: Sequence[CurveRows]) -> None:
+    def __init__(self, parts: Sequence[CurveRows], scores: ScoreCurves | None = None) -> None:
         self._parts = list(parts)
-        self.metrics = sorted({name for part in parts for name in part.metrics} - {HELDOUT_SAMPLE})
+        self.scores = scores or {}
+        logged_metrics = {name for part in parts for name in part.metrics} - {HELDOUT_SAMPLE}
+        self.metrics = sorted(logged_metrics | self.scores.keys())
         self._kinds = np.concatenate([np.zeros(0, np.int32), *(part.rows["kind"] for part in parts)])
         self.num_rows = len(self._kinds)
         steps = self._all_rows("step")
@@ -57,9 +62,21 @@ class Curves:
         Steps that a restart or a rollback has undone are left out. An evaluation during training adds a
         second row for its step.
         """
+        if name in self.scores:
+            return self._place_scores(self.scores[name])
         values: NDArray[Any] = self._all_rows(name)[self._is_kept_step]
         if name == "heldout_loss":
             values[self.on_other_samples()] = np.nan
+        return values
+
+    def _place_scores(self, score_by_step: Mapping[int, float]) -> NDArray[Any]:
+        """Return a column that has each score in the first row of its step."""
+        steps = self.column("step")
+        values = np.full(len(steps), np.nan)
+        for step, score in score_by_step.items():
+            row = np.searchsorted(steps, step)
+            if row < len(steps) and steps[row] == step:
+                values[row] = score
         return values
 
     def on_other_samples(self) -> NDArray[np.intp]:

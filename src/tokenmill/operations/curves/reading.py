@@ -23,6 +23,7 @@ from tokenmill.operations.curves.curve_files import (
 )
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.logged_steps import list_step_files
+from tokenmill.operations.curves.scores import read_score_curves
 from tokenmill.run_folder.ledger import JobFolder
 
 _BLOCK_BYTES = 1 << 20
@@ -81,8 +82,10 @@ class CurveReader:
             self._read_curve_files(urls)
         else:
             self._read_step_files(urls, time.monotonic() + max_seconds)
-        if sum(len(part.rows) for part in self._parts) != self._curves.num_rows:
-            self._curves = Curves(self._parts)
+        scores = read_score_curves(self._folder, {name for part in self._parts for name in part.metrics})
+        num_rows = sum(len(part.rows) for part in self._parts)
+        if num_rows != self._curves.num_rows or scores != self._curves.scores:
+            self._curves = Curves(self._parts, scores)
         # Once the job is complete, check its curve files once, and fall back to the logged steps if they are
         # damaged.
         if needs_check and curve_files:

@@ -9,6 +9,7 @@ from tokenmill.operations.curves.figures import figures_so_far
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.subscriptions import read_scores
 
 _MAX_NAMED_STEPS = 8
 _NOTE_BEGINNINGS = {"not finite": "The loss was not finite at", "restart": "Training was restarted after"}
@@ -23,7 +24,7 @@ def collect_curves(folder: JobFolder, *, is_complete: bool, has_plots: bool = Tr
     """
     reader = CurveReader(folder)
     try:
-        if is_complete and has_plots and not list_curve_files(folder.url):
+        if is_complete and has_plots and not list_curve_files(folder.url) and not read_scores(folder.url):
             return {}
         curves = reader.poll()
     except TokenmillError as error:

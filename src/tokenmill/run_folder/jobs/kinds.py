@@ -95,7 +95,9 @@ ROLE_FACTS: Mapping[str, RoleFacts] = {
     "comparison": RoleFacts("alignment", "text"),
     "evaluation": RoleFacts("evaluation", "text", _SCORES),
     "evaluation_part": RoleFacts("evaluation", "text", _SCORES),
-    "checkpoint_evaluation": RoleFacts("evaluation", "text", _SCORES),
+    "score_merge": RoleFacts("evaluation", "text", _SCORES),
+    "checkpoint_evaluation": RoleFacts("evaluation", "text", _SCORES),  # only in stored runs
+    "following": RoleFacts("evaluation", "numbers"),
     "analysis": RoleFacts("evaluation", "numbers"),
     "leaderboard": RoleFacts("evaluation", "numbers"),
     "generation": RoleFacts("inference", "text"),

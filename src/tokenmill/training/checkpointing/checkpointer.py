@@ -25,6 +25,7 @@ from typing import Any
 import torch
 
 from tokenmill import __version__, storage
+from tokenmill.backends.subscribers import wake_subscribers
 from tokenmill.config.differences import find_differences
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.models.checkpoint import tensor_files
@@ -434,6 +435,7 @@ class Checkpointer:
         self._prune()
         self._log.info("step %d: checkpoint saved in %s", state.step, folder)
         self.on_saved(state.step)
+        wake_subscribers(self._url.rpartition("/")[0])
 
     def _prune(self) -> None:
         policy = self._policy

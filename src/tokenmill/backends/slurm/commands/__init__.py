@@ -8,5 +8,6 @@
 - ``launcher_jobs`` finds a user's own batch job that drives a run.
 - ``unattended`` polls the queue for a run that has no driver.
 - ``accounting`` queries slurmdbd for a run's bill. ``forgotten_jobs`` asks it how an awaited job has ended.
+- ``sleeping_gates`` lets an evaluation wait in the queue for a training's next checkpoint.
 - ``outcome`` is the job behind a detached run, for which a user's own job can wait.
 """

@@ -167,11 +167,7 @@ class SlurmGroups:
         node, launch, size = jobs[name]
         open_parents = tuple(parent for parent in node.parents if parent in jobs)
         runs_alone = JobDemand(name=name, parents=open_parents)
-        # A job that follows a training job's checkpoints would hold the allocation that the training job is
-        # waiting for.
-        if launch is None or str(node.job.config.get("folder")) in jobs:
-            return runs_alone
-        if not self.applies(launch, is_partner=is_partner):
+        if launch is None or not self.applies(launch, is_partner=is_partner):
             return runs_alone
 
         # Find the job's tasks per node. A gang job with a special layout needs its own SLURM job.

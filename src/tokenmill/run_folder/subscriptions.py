@@ -1,0 +1,134 @@
+"""Subscriptions, through which an evaluation run follows a training job of another run.
+
+``tokenmill evaluate --follow`` writes one file into the training's run folder for each job that it follows::
+
+    subscriptions/train-TOKEN.json    the evaluation, the checkpoints that it is done with, and their scores
+    subscriptions/train-TOKEN.gate    the SLURM job that waits for the next checkpoint, if there is one
+
+While the evaluation follows, the subscription holds every checkpoint that it does not list as seen (see
+``holds``). So a checkpoint is protected from the moment it is saved, even if no process of the evaluation
+runs. The files are outside the job's folder, since a training gets a new folder when its options change.
+"""
+
+import contextlib
+import hashlib
+import os
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+
+from tokenmill import storage
+from tokenmill.config.values import build
+from tokenmill.errors import TokenmillError
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
+from tokenmill.run_folder.files.paths import has_manifest, is_run, split_job_url
+from tokenmill.run_folder.files.run_file import read_run_file
+from tokenmill.run_folder.jobs.kinds import read_kinds
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
+
+FOLLOWING_ROLE = "following"
+"""The role of the job that stays incomplete for as long as an evaluation follows a training."""
+_FOLDER = "subscriptions"
+_FORMAT = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointScores:
+    """The primary scores of one checkpoint."""
+
+    folder_name: str
+    """The folder of the training job that saved the checkpoint."""
+    step: int
+    values: Mapping[str, float]
+    """Each score by ``BENCHMARK/METRIC``."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Subscription:
+    """The record of one evaluation run that follows one training job."""
+
+    format: int = _FORMAT
+    training: str
+    """The training job as ``RUN:JOB``."""
+    evaluation: str
+    """The run folder of the evaluation."""
+    until: float = 0.0
+    """A time until which the subscription holds checkpoints although the evaluation's run does not exist."""
+    can_wake: bool = False
+    """Whether the training's tasks can start a SLURM job of the evaluation."""
+    seen: tuple[str, ...] = ()
+    """The checkpoints that are no longer needed, as ``identify_checkpoint`` names them."""
+    scores: tuple[CheckpointScores, ...] = ()
+
+    def is_in_force(self) -> bool:
+        """Return whether the evaluation still follows the training."""
+        if time.time() < self.until:
+            return True
+        following = find_open_following(self.evaluation)
+        return following is not None and self.training in list_followed(following)
+
+
+def identify_checkpoint(url: str) -> str:
+    """Return a name for a checkpoint in a job folder, which changes if a rollback saves its step again."""
+    saved_at = storage.read_modification_time(storage.join(url, INDEX_NAME))
+    return f"{url.rpartition('/jobs/')[2]} {saved_at}"
+
+
+def find_open_following(run_url: str) -> JobFolder | None:
+    """Return the job through which a run follows a training, or None if it has ended or was cancelled."""
+    if not is_run(run_url):
+        return None
+    for name, kind in read_kinds(read_run_file(run_url)).items():
+        if kind.role == FOLLOWING_ROLE:
+            folder = folders_of(run_url, name)[name]
+            return None if has_manifest(folder.url) or folder.is_cancelled() else folder
+    return None
+
+
+def list_followed(following: JobFolder) -> list[str]:
+    """Return the training jobs that a run follows through the job ``following``, each as ``RUN:JOB``."""
+    return list(following.job.config["state"]["trainings"].values())
+
+
+def locate_subscription(training_run: str, job: str, evaluation_run: str) -> str:
+    """Return the file through which an evaluation run follows a job of ``training_run``."""
+    real_url = os.path.realpath(evaluation_run) if storage.is_local(evaluation_run) else evaluation_run
+    token = hashlib.sha256(real_url.encode()).hexdigest()[:8]
+    return storage.join(training_run, _FOLDER, f"{job}-{token}.json")
+
+
+def locate_gate(subscription_url: str) -> str:
+    """Return the file that names the SLURM job which waits for a subscription's next checkpoint."""
+    return f"{subscription_url.removesuffix('.json')}.gate"
+
+
+def read_subscription(url: str) -> Subscription:
+    """Read a subscription. Raises TokenmillError if the file is missing or damaged."""
+    return build(Subscription, storage.read_json(url), url)
+
+
+def write_subscription(url: str, subscription: Subscription) -> None:
+    """Write or replace a subscription."""
+    storage.write_atomic(url, storage.dump_json(asdict(subscription)))
+
+
+def list_subscriptions(job_url: str) -> list[str]:
+    """Return the files of all subscriptions to a training job, including those that have ended."""
+    path = split_job_url(job_url)
+    if not path.run_url:
+        return []
+    folder = storage.join(path.run_url, _FOLDER)
+    names = [name for name in storage.list_names(folder) if name.endswith(".json")]
+    return [storage.join(folder, name) for name in sorted(names) if name.rpartition("-")[0] == path.job]
+
+
+def read_scores(job_url: str) -> list[tuple[str, CheckpointScores]]:
+    """Return the scores of a training job's checkpoints, each with the name of its evaluation run."""
+    found = []
+    for url in list_subscriptions(job_url):
+        with contextlib.suppress(TokenmillError):  # the evaluation rewrites a damaged file
+            subscription = read_subscription(url)
+            name = subscription.evaluation.rpartition("/")[2]
+            found += [(name, scores) for scores in subscription.scores]
+    return found

@@ -1,0 +1,248 @@
+"""``tokenmill evaluate --follow`` on a pretraining that keeps only its newest checkpoint."""
+
+import json
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+from tokenmill.api import following
+from tokenmill.api.evaluation_results import ranked_models
+from tokenmill.cli import app
+from tokenmill.cli.dashboard.charts import ChartSource
+from tokenmill.cli.dashboard.open_run import OpenRun
+from tokenmill.cli.dashboard.query import Query
+from tokenmill.cli.dashboard.trainings import ShownTraining
+from tokenmill.run_folder.files.checkpoint_index import list_steps
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.reading import folders_of
+
+pytestmark = pytest.mark.not_quick
+
+TEXTS = ["the cat sat on the mat", "a dog ran in the park today", "birds fly over the sea"]
+SMALL = {"memory_bytes": 500_000_000}
+JOBS = {
+    "tokenizer": {
+        "entry": "tokenmill.data.tokenize.run_train",
+        "inputs": {"documents": "documents"},
+        "config": {"vocab_size": 280},
+        "sharding": {"mode": "whole"},
+        "resources": SMALL,
+    },
+    "tokens": {
+        "entry": "tokenmill.data.tokenize.run",
+        "inputs": {"documents": "documents", "tokenizer": "tokenizer.tokenizer"},
+        "resources": SMALL,
+    },
+    "train": {
+        "entry": "tokenmill.training.trainer.run",
+        "inputs": {"tokens": "tokens.train"},
+        "layout": "gang",
+        "config": {
+            **{"preset": "test", "seq_len": 32, "batch_size": 4, "microbatch_size": 4, "device": "cpu"},
+            **{"num_steps": 8, "checkpoint_every_steps": 2},
+            "schedule": {"shape": "constant", "warmup_steps": 1, "peak_learning_rate": 0.01},
+        },
+        "resources": {"tasks": 1, "memory_bytes": 1_000_000_000},
+    },
+}
+TASKS = "--tasks items.jsonl,sample.jsonl --device cpu --shards 2"
+FOLLOW = f"evaluate model --follow {TASKS} --executor local --run-dir scores"
+PACE = """
+import dataclasses, pathlib, time
+
+@dataclasses.dataclass(frozen=True)
+class Pace:
+    folder: str
+
+    def after_step(self, step, state):
+        state["steps"] = state.get("steps", 0) + 1
+        while state["steps"] % 2 and not pathlib.Path(self.folder, f"pass-{state['steps']}").exists():
+            time.sleep(0.1)
+"""
+"""A callback that holds the training at each odd step until the test lets it pass."""
+
+
+def invoke(line, code=0):
+    done = CliRunner().invoke(app, line.split())
+    assert done.exit_code == code, done.output
+    return " ".join(done.output.split())
+
+
+def write_lines(path, rows):
+    Path(path).write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def read_scores(run):
+    """Return all metrics by the step of the checkpoint."""
+    return {
+        result["model"]["step"]: {name: task["metrics"] for name, task in result["tasks"].items()}
+        for result in ranked_models(run).values()
+    }
+
+
+def list_checkpoints():
+    return list_steps(folders_of("model")["train"].at("progress"))
+
+
+@pytest.fixture(scope="module")
+def prepared(tmp_path_factory):
+    """A folder with the inputs, and with the run `undisturbed`, which has scored all steps afterwards."""
+    folder = tmp_path_factory.mktemp("followed")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        write_lines("texts.jsonl", [{"text": f"{TEXTS[n % 3]} {n}"} for n in range(300)])
+        write_lines("sample.jsonl", [{"text": text} for text in TEXTS])
+        item = {"task": "animals", "query": "the cat", "choices": [" sat", " on"]}
+        write_lines("items.jsonl", [{**item, "id": str(n), "gold": n % 2} for n in range(3)])
+        recipe = {"name": "tiny", "inputs": {"documents": "texts.jsonl"}, "jobs": JOBS}
+        Path("train.yaml").write_text(yaml.safe_dump(recipe, sort_keys=False))
+        invoke("run train.yaml --save-total-limit 4 --executor local --run-dir whole")
+        invoke(f"evaluate whole@all {TASKS} --executor local --run-dir undisturbed")
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def project(prepared, tmp_path, monkeypatch):
+    for path in [*prepared.glob("*.jsonl"), prepared / "train.yaml"]:
+        shutil.copy(path, tmp_path)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def killed_follower(monkeypatch):
+    """Train two steps, score them, and end the follower where it waits for the next checkpoint."""
+    invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")
+
+    def die_when_scored(follower):
+        if not follower.has_news() and has_manifest(folders_of("scores")["leaderboard"].url):
+            raise KeyboardInterrupt
+        return True
+
+    with monkeypatch.context() as patch:
+        patch.setattr(following, "is_active", lambda _: True)
+        patch.setattr(following.RunFollower, "is_waiting", die_when_scored)
+        invoke(FOLLOW, code=130)
+
+
+def test_every_checkpoint_is_held_until_scored_although_the_follower_was_killed(prepared, killed_follower):
+    chart_source = ChartSource()
+    invoke("resume model")
+    assert list_checkpoints() == [4, 6, 8]
+    shown = [ShownTraining(run=OpenRun("model", str(Path("model").absolute())), job="train", label="train")]
+    chart_source.charts(shown, Query())
+
+    assert "model@2" in invoke(FOLLOW)
+    expected = read_scores(str(prepared / "undisturbed"))
+    assert list(expected) == [2, 4, 6, 8]
+    assert read_scores("scores") == expected
+    assert has_manifest(folders_of("scores")["follow"].url)
+    assert len(list(Path("scores/jobs").glob("evaluate-*"))) == 4
+
+    # The training's report and an open page of the UI have the scores after the loss.
+    points = [[step, scores["sample_text"]["bits_per_byte"]["value"]] for step, scores in expected.items()]
+    jobs = json.loads(Path("model/report.json").read_text())["jobs"]
+    figures = {figure["title"]: figure for figure in jobs[-1]["curves"]}
+    assert figures["sample_text: bits_per_byte"]["lines"] == {"held out": points}
+    charts = chart_source.charts(shown, Query())
+    assert charts["charts"][2]["title"] == "sample_text: bits_per_byte"
+    assert list(charts["trainings"][0]["lines"]["evaluation/sample_text/bits_per_byte"]["step"]) == [
+        2,
+        4,
+        6,
+        8,
+    ]
+
+
+def test_follower_refuses_to_lose_scores_and_releases_checkpoints_when_cancelled(killed_follower):
+    assert "scored checkpoints with other options" in invoke(f"{FOLLOW} --limit 1", code=1)
+    assert "nothing scores them" in " ".join(CliRunner().invoke(app, ["status", "scores"]).output.split())
+    invoke("cancel scores")
+    invoke("resume model")
+    assert list_checkpoints() == [8]
+    Path("sample.jsonl").write_text('{"text": "another text"}\n')
+    assert "have changed since the earlier checkpoints" in invoke("resume scores", code=1)
+
+
+def test_last_task_of_an_evaluation_merges_the_shards_without_another_slurm_job(prepared, fake_slurm):
+    Path("site.yaml").write_text("poll_seconds: 0.2\nsettle_seconds: 0.2\n")
+    invoke(f"evaluate {prepared}/whole@8 {TASKS} --site site.yaml --run-dir scores")
+    scripts = Path("scores/jobs").glob("*/submissions/*/*.sbatch")
+    assert [script.parts[2].rpartition("-")[0] for script in scripts] == ["evaluate-whole_8"]
+    assert read_scores("scores")[8] == read_scores(str(prepared / "undisturbed"))[8]
+
+
+@pytest.mark.slow
+def test_follower_continues_into_a_branch_and_drops_the_abandoned_steps():
+    invoke("run train.yaml --save-total-limit 4 --executor local --run-dir model")
+    follow = "run follow-training --folder model --items sample.jsonl --executor local --run-dir scores"
+    invoke(follow)
+    before = read_scores("scores")
+    invoke("resume model --from-step 4 --lr 0.001 --steps 6")
+    invoke(follow)
+    after = read_scores("scores")
+    assert list(after) == [2, 4, 6]
+    assert [after[step] == before[step] for step in after] == [True, True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.slurm
+@pytest.mark.usefixtures("real_slurm")
+def test_detached_follower_sleeps_in_the_queue_and_survives_a_killed_gate(prepared):
+    Path("site.yaml").write_text(
+        f"poll_seconds: 0.3\nsettle_seconds: 0.5\nvariables: {{PYTHONPATH: {Path.cwd()}}}\n"
+    )
+    Path("pace.py").write_text(PACE)
+    pace = ["--set", "train.callbacks=[{kind: pace.Pace, folder: " + str(Path.cwd()) + "}]"]
+    placement = ["--site", "site.yaml", "--detach"]
+    run_command("run", "train.yaml", "--save-total-limit", "1", *pace, *placement, "--run-dir", "model")
+    try:
+        run_command(
+            "evaluate", "model", "--follow", *TASKS.split(), "--mem", "1G", *placement, "-o", "scores"
+        )
+        Path("pass-1").touch()
+        wait_until(lambda: list(read_scores("scores")) == [2])
+        # Between two checkpoints, nothing of the evaluation runs.
+        wait_until(lambda: list_queue("PENDING") and not list_queue("RUNNING") and is_sleeping())
+        subprocess.run(["scancel", *list_queue("PENDING", "gate")], check=True)
+        for step in (3, 5):
+            Path(f"pass-{step}").touch()
+        wait_until(lambda: list_checkpoints() == [4, 6])
+        run_command("resume", "scores", "--detach")
+        Path("pass-7").touch()
+        wait_until(lambda: invoke("status scores --quiet") == "complete")
+        wait_until(lambda: not list_queue("PENDING,RUNNING"))
+    finally:
+        for run in ("scores", "model"):
+            CliRunner().invoke(app, ["cancel", run])
+    assert read_scores("scores") == read_scores(str(prepared / "undisturbed"))
+    assert 2 not in list_checkpoints()
+
+
+def run_command(*words):
+    subprocess.run([sys.executable, "-m", "tokenmill.cli", *words], check=True)
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 90
+    while not (value := condition()):
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+    return value
+
+
+def list_queue(states, name=""):
+    """Return the ids of the evaluation's SLURM jobs in some states."""
+    answer = subprocess.check_output(["squeue", "-h", f"--states={states}", "--format=%i %j"], text=True)
+    return [line.split()[0] for line in answer.splitlines() if f" scores.{name}" in line]
+
+
+def is_sleeping():
+    """Return whether the evaluation has released the first checkpoint, and has a pending gate."""
+    [subscription] = Path("model/subscriptions").glob("*.json")
+    return json.loads(subscription.read_text())["scores"] and list_queue("PENDING", "gate")
