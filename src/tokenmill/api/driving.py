@@ -10,7 +10,7 @@ import shlex
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import typer
 
@@ -173,6 +173,8 @@ class RunMode:
     keep_old_inputs: KeepOption = False
     use_new_inputs: NewInputsOption = False
     details: DetailsOption = False
+    offers_outcome_job: ClassVar[bool] = True
+    """Whether a detached run gets a SLURM job for which the user's own jobs can wait."""
 
     def __post_init__(self) -> None:
         # For the real run folder and the cluster, a smoke test is a dry run: it only checks them.
@@ -387,7 +389,7 @@ def _start_run(
             executor,
             exceeds_limits=check.exceeds_limits,
             kept=kept_jobs,
-            is_quiet=output.quiet,
+            offers_outcome_job=manner.offers_outcome_job,
         )
     return None
 
@@ -559,12 +561,12 @@ def leave_run(
     *,
     exceeds_limits: bool = False,
     kept: Collection[str] = (),
-    is_quiet: bool = False,
+    offers_outcome_job: bool = True,
 ) -> None:
     """Queue the SLURM job that continues a detached run, and print what will happen next.
 
     That job is a gate or a controller. ``kept`` names the jobs that the detached driver did not touch.
-    Unless ``is_quiet``, a further job is queued and named, for which the user's own jobs can wait.
+    With ``offers_outcome_job``, a further job is queued and named, for which the user's own jobs can wait.
     """
     sentence = ""
     if controller == "process":
@@ -581,7 +583,7 @@ def leave_run(
     is_redundant = kept and isinstance(sentence, Promise)
     if sentence and not is_redundant:
         print(sentence, file=sys.stderr)
-    if isinstance(sentence, Promise) and not (kept or is_quiet):
+    if isinstance(sentence, Promise) and offers_outcome_job and not kept:
         offer = offer_outcome_job(storage.absolute(run_dir), executor)
         if offer:
             print(offer, file=sys.stderr)

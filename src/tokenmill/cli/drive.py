@@ -78,7 +78,7 @@ def _drive(
         warn_of_lost(run_dir, site_of(executor))
     if detach:
         check_kind("gate", executor)
-        leave_run(run_dir, controller, executor, is_quiet=output.quiet)
+        leave_run(run_dir, controller, executor, offers_outcome_job=not output.quiet)
         return
     recipe = recipes.recipe_of_run(run["recipe"], locate_run_file(run_dir))
     should_hand_over = False

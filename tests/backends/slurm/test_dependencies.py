@@ -323,6 +323,11 @@ def test_printed_job_stays_behind_each_new_gate_and_succeeds_only_with_the_run(h
     assert await_state(job_id) == "COMPLETED"
 
 
+@pytest.mark.parametrize("line", ["submit {} -- true", "map {} echo a"])
+def test_detached_scripts_and_maps_print_a_job_that_stands_for_the_run(held, line):
+    assert "--dependency=afterok:" in invoke(line.format("--site lab.yaml --run-dir run --detach"))
+
+
 @pytest.mark.parametrize("is_of_earlier_release", [False, True])
 def test_jobs_begin_with_the_run_name_and_are_found_after_a_renaming(
     held, monkeypatch, is_of_earlier_release

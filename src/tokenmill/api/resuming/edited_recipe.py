@@ -32,7 +32,7 @@ class EditedRecipe:
 
     command: SavedCommand
     notes: tuple[str, ...]
-    """A line for each earlier flag whose value an edit replaces."""
+    """A line for each earlier flag that an edit replaces or changes."""
     stopped_jobs: tuple[str, ...]
     """The jobs whose ``stop_at_step`` was edited."""
     given_jobs: tuple[str, ...]
@@ -61,10 +61,12 @@ def read_edited_recipe(run_dir: str, recipe: str) -> EditedRecipe:
     notes = []
     for override in yaml_values.parse_overrides(saved.overrides):
         adapted = _adapt(override, old, new)
-        if adapted is not None:
-            overrides.append(adapted)
+        if adapted is None:
+            notes.append(f"the edit in {recipe} replaces the earlier {override.origin}")
+            continue
+        overrides.append(adapted)
         if adapted is not override:
-            notes.append(f"the edit of {override.key} in {recipe} takes precedence over {override.origin}")
+            notes.append(f"the edits in {recipe} are merged into the earlier --set {override.key}")
     working_dir = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()
     with contextlib.chdir(working_dir):
         command = replace(describe_command(file, overrides), installation=saved.installation)
