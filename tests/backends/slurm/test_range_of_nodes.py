@@ -84,7 +84,7 @@ def test_plan_asks_for_the_range_that_the_layout_can_use_and_shows_both_ends(tmp
     lower, upper = planned.estimates["train"]["node_range"]
     assert (lower["ranks"], upper["ranks"]) == (16, 32)
     assert lower["seconds"] / 2 <= upper["seconds"] < lower["seconds"]
-    assert planned.summary["node_range"].endswith(" on 8")
+    assert planned.summary["node_range"] == {"job": "train", "ends": [lower, upper]}
 
 
 @pytest.mark.parametrize(

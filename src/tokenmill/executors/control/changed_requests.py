@@ -95,7 +95,7 @@ def list_unchanged_jobs(run_url: str, jobs: Sequence[Job]) -> set[str]:
 
 
 def _list_changed_fields(requested: Resources, recorded: Mapping[str, Any]) -> list[str]:
-    recorded = {"section": "", "signal": "", **recorded}  # records omit empty ones
+    recorded = {"section": "", "signal": "", "max_nodes": 0, **recorded}  # records omit empty ones
     return [key for key in _REQUESTS if key in recorded and getattr(requested, key) != recorded[key]]
 
 

@@ -40,20 +40,11 @@ def _measure_end(num_nodes: int, resources: Resources, estimate: JobEstimate) ->
     return {"nodes": num_nodes, "ranks": num_nodes * resources.tasks_per_node, "seconds": seconds}
 
 
-def describe_node_range(estimates: Mapping[str, JobEstimate]) -> str:
-    """Describe the range of the job that takes longest, or return "" if no job has a range.
-
-    For example: "train: 9 days on 4 nodes (as planned here), 5 days on 8".
-    """
-    ends_by_job = {
-        name: estimate.values[_KEY] for name, estimate in estimates.items() if _KEY in estimate.values
-    }
-    if not ends_by_job:
-        return ""
-    name = max(ends_by_job, key=lambda name: ends_by_job[name][0]["seconds"] or 0.0)
-    lower, upper = ends_by_job[name]
-    fewest = f"{units.counted(lower['nodes'], 'node')} (as planned here)"
-    if lower["seconds"] is None or upper["seconds"] is None:
-        return f"{name}: from {fewest} to {upper['nodes']}"
-    longest = units.rough_duration(lower["seconds"])
-    return f"{name}: {longest} on {fewest}, {units.rough_duration(upper['seconds'])} on {upper['nodes']}"
+def find_longest_range(estimates: Mapping[str, JobEstimate]) -> dict[str, Any]:
+    """Return the ``job`` and the ``ends`` of the range that takes longest. Empty if no job has a range."""
+    ranges = [
+        {"job": name, "ends": estimate.values[_KEY]}
+        for name, estimate in estimates.items()
+        if _KEY in estimate.values
+    ]
+    return max(ranges, key=lambda found: found["ends"][0]["seconds"] or 0.0, default={})

@@ -20,7 +20,7 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.machine_gpus import read_device
 from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.planning.groups import count_waits
-from tokenmill.executors.planning.node_range import describe_node_range
+from tokenmill.executors.planning.node_range import find_longest_range
 from tokenmill.executors.sites.billing import GPU, BilledHours
 from tokenmill.operations.billing.planned import (
     check_hours,
@@ -93,8 +93,8 @@ class PlanSummary:
     """The estimated number of files, and of calls to a cluster's file system."""
     repeats: str = ""
     """A description of the most repeated data source in pretraining and in fine-tuning, or empty."""
-    node_range: str = ""
-    """A description of both ends of a training's range of nodes, or empty."""
+    node_range: Mapping[str, Any] = field(default_factory=dict)
+    """The longest ``job`` with a range of nodes, and the nodes, ranks and seconds at its two ``ends``."""
 
 
 def summarize_plan(
@@ -152,7 +152,7 @@ def summarize_plan(
         groups=groups,
         file_load=file_load,
         repeats=_describe_repeats(recipe, estimates),
-        node_range=describe_node_range(estimates),
+        node_range=find_longest_range(estimates),
         needs_compiling=needs_compiling(list_kernel_needs(job_needs.job for job_needs in needs.values())),
         runs_on=_describe_machine_or_site(executor, machine) + _describe_request(needs, estimates, machine),
         disk_bytes=disk_bytes,

@@ -49,7 +49,7 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
         for index, text in enumerate(_describe_time(summary, recipe)):
             lines += _wrap("" if index else "time", text, 1)
         lines += _wrap("on", summary.runs_on, 2)
-        lines += _wrap("nodes", summary.node_range, 2)
+        lines += _wrap("nodes", _describe_node_range(summary), 2)
         if summary.groups:
             lines += _wrap("queue", _describe_groups(summary), 1)
         lines += _wrap("repeats", summary.repeats, 2)
@@ -75,6 +75,19 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
     if not has_details:
         lines.append(f"Nothing was run. --details shows {truncated_note}tables and scripts.")
     return lines, truncated
+
+
+def _describe_node_range(summary: PlanSummary) -> str:
+    """Describe both ends of a range, as in "train: 9 days on 4 nodes (as planned here), 5 days on 8"."""
+    if not summary.node_range:
+        return ""
+    job = summary.node_range["job"]
+    lower, upper = summary.node_range["ends"]
+    fewest = f"{units.counted(lower['nodes'], 'node')} (as planned here)"
+    if lower["seconds"] is None or upper["seconds"] is None:
+        return f"{job}: from {fewest} to {upper['nodes']}"
+    longest = _round_time(lower["seconds"])
+    return f"{job}: {longest} on {fewest}, {_round_time(upper['seconds'])} on {upper['nodes']}"
 
 
 def _describe_groups(summary: PlanSummary) -> str:
