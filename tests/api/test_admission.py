@@ -286,6 +286,12 @@ def dependency_that_has_failed(scene):
     scene.placement["dependency"] = "afternotok:run"
 
 
+@case(["slurm"], "backends/slurm/commands/forgotten_jobs.py:settle_forgotten_jobs")
+def dependency_on_a_forgotten_job(scene):
+    scene.monkeypatch.setattr("tokenmill.backends.slurm.commands.forgotten_jobs._is_forgotten", bool)
+    scene.placement["dependency"] = "afterok:99999"
+
+
 @case(["slurm"], "executors/control/changed_requests.py:refuse_replaced_scripts")
 def changed_script_that_is_still_queued(scene):
     def load_script(program):

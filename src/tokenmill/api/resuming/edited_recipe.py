@@ -110,11 +110,12 @@ def _apply_edits(value: Any, old: Any, new: Any, *, is_merge: bool) -> Any:
         value = {}
     if not all(isinstance(part, Mapping) for part in (value, old, new)):
         return new
+    keys = value if is_merge else {**value, **new}
     edited = {
         key: _apply_edits(
             value.get(key, _MISSING), old.get(key, _MISSING), new.get(key, _MISSING), is_merge=is_merge
         )
-        for key in (value if is_merge else {**value, **new})
+        for key in keys
     }
     return {key: inner for key, inner in edited.items() if inner is not _MISSING}
 

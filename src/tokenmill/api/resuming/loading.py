@@ -130,8 +130,9 @@ def load_resumed_run(request: ResumeRequest) -> RecipeRun:
         retry_failed=True,
     )
     release = request.release
+    if edited:
+        sys.stderr.writelines(f"{note}\n" for note in edited.notes)
     if request.overrides or edited:
-        sys.stderr.writelines(f"{note}\n" for note in (edited.notes if edited else ()))
         changed, file, command = load_changed(
             request.run_dir, request.overrides, edited.command if edited else None
         )
