@@ -71,7 +71,7 @@ class LaterInputs:
         self.unfinished = [folder for folder in folders if _is_unfinished_run(folder)]
 
     def _is_future_run(self, folder: str) -> bool:
-        """Return whether a path is missing, and is awaited or lies where runs are kept."""
+        """Return whether a path is missing, and is awaited or located where runs are kept."""
         path = os.path.abspath(folder)
         if os.path.lexists(path) or path == os.path.abspath(self._run_dir):
             return False

@@ -98,7 +98,7 @@ def list_launchers(run_url: str) -> list[tuple[Launcher, str]]:
     for file_name in storage.list_names(storage.join(run_url, _FOLDER)):
         launcher = _read_launcher(run_url, file_name)
         if launcher and not launcher.is_detached:
-            # The file's owner counts, so that nobody's record can name the job of another user.
+            # The file's owner counts, so that a record cannot name the job of another user.
             path = storage.local_path(storage.join(run_url, _FOLDER, file_name))
             found.append((launcher, user_name(path.stat().st_uid)))
     return found
