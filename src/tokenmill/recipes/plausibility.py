@@ -1,8 +1,8 @@
 """Refuse the options and inputs of a job that are valid in form, but cannot be meant.
 
 Most are slips of typing, such as the learning rate 3e4 for 3e-4. A value that is merely unusual gets a
-warning. ``role_checks`` calls this module for every job, before the job's own checks. The options are read by
-the names of their fields, so that a custom entry with a training role is checked too.
+warning. ``role_checks`` calls this module for every job. The options are read by the names of their fields, so
+that a custom entry with a training role is checked too.
 """
 
 import math
@@ -81,10 +81,10 @@ def has_limits(role: EntryRole) -> bool:
 
 
 def check_plausibility(role: EntryRole, options: object, request: EstimateRequest) -> list[str]:
-    """Return warnings about a job's unusual options and inputs.
+    """Return warnings about a job's unusual options.
 
     Raises:
-        ConfigError: an option or an input cannot be meant.
+        ConfigError: an option cannot be meant.
     """
     prefix = f"jobs.{request.job}.{role.options_key}"
     warnings = []
@@ -96,10 +96,16 @@ def check_plausibility(role: EntryRole, options: object, request: EstimateReques
     if role.name == "pretraining":
         warnings += _describe_long_warmup(options)
         _check_batch(options, prefix)
-        _check_heldout_shards(options, request)
-    elif examples := request.origins.get("examples"):
-        _check_heldout_rows(examples)
     return warnings
+
+
+def check_validation_files(role: EntryRole, options: object, request: EstimateRequest) -> None:
+    """Raise ``ConfigError`` if a training's validation files are also its training files."""
+    examples = request.origins.get("examples")
+    if role.name == "pretraining":
+        _check_heldout_shards(options, request)
+    elif role.name in _TUNING_ROLES and examples:
+        _check_heldout_rows(examples)
 
 
 def _read_option(options: object, key: str) -> object:

@@ -20,7 +20,7 @@ from tokenmill.executors.planning.estimate import (
     checker_of,
     estimator_of,
 )
-from tokenmill.recipes.plausibility import check_plausibility, has_limits
+from tokenmill.recipes.plausibility import check_plausibility, check_validation_files, has_limits
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import ONLY, ROLES, entry_name, ports_of, role_of, role_of_entry
 
@@ -50,6 +50,7 @@ def check_job(function: _Entry, config: Any, request: EstimateRequest) -> Findin
         _refuse_unnamed_training(function, options)
     warnings = check_plausibility(role_of(function), options, request)
     findings = _run_checker(function, config, options, request)
+    check_validation_files(role_of(function), options, request)
     return dataclasses.replace(findings, warnings=(*warnings, *findings.warnings))
 
 
