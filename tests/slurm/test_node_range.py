@@ -29,7 +29,8 @@ MAX_WAIT_SECONDS = 600
 TRAINING = (
     "--data a.tokens --heldout b.tokens --preset test --dtype float32 --seq-len 32 --batch-size 7 "
     f"--steps {NUM_STEPS} --warmup-steps 2 --save-steps 2 --gpus-per-node 0 --cpus-per-task 1 "
-    "--tp 1 --pp 1 --cp 1 --set train.microbatch_size=1 --set train.num_workers=0 --set train.vocab_size=0"
+    "--tp 1 --pp 1 --cp 1 --set train.microbatch_size=1 --set train.num_workers=0 "
+    "--set jobs.train.config.vocab_size=0"
 ).split()
 SITE = {"name": "lab", "environment": ["PYTHONPATH"], "poll_seconds": 1, "settle_seconds": 1}
 
@@ -81,7 +82,14 @@ class Training:
             entry = json.loads(path.read_text())
             names = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_STEP_ID", "step")
             steps[tuple(int(entry[name] or 0) for name in names)].append(entry)
-        return dict(sorted(steps.items()))
+        return {
+            key: ranks
+            for key, ranks in sorted(steps.items())
+            if len(ranks) == int(ranks[0]["SLURM_NTASKS"] or 1)  # all ranks have logged the step
+        }
+
+    def wait_for_size(self, num_ranks: int) -> None:
+        self.wait_until(lambda: any(len(ranks) == num_ranks for ranks in self.read_steps().values()))
 
     def run_to(self, step: int, *, num_ranks: int) -> list[dict]:
         """Let the training wait at the end of a step, and return the entries of its ranks."""
@@ -159,8 +167,8 @@ def test_training_on_three_then_two_then_four_nodes_equals_one_rank(tmp_path, on
         # It loses a node, and continues in the same allocation.
         lost_node = max({rank["SLURMD_NODENAME"] for rank in ranks} - {show(job)["BatchHost"]})
         slurm("scontrol", "update", f"NodeName={lost_node}", "State=DOWN", "Reason=test")
-        training.run_to(3, num_ranks=2)
-        ranks = training.run_to(6, num_ranks=2)
+        training.wait_for_size(2)
+        ranks = training.run_to(7, num_ranks=2)
         assert (ranks[0]["SLURM_JOB_ID"], show(job)["Restarts"]) == (job, "0")
 
         # All nodes become free, and it reaches its time limit.
@@ -169,7 +177,7 @@ def test_training_on_three_then_two_then_four_nodes_equals_one_rank(tmp_path, on
         training.wait_until(lambda: slurm("sinfo", "--noheader", f"--nodes={lost_node}", "-o%t") == "idle")
         minutes = math.ceil((parse_duration(show(job)["RunTime"], "RunTime") + 45) / 60)
         slurm("scontrol", "update", f"JobId={job}", f"TimeLimit={minutes}")
-        training.wait_until(lambda: any(len(ranks) == 4 for ranks in training.read_steps().values()))
+        training.wait_for_size(4)
         training.allow_steps(NUM_STEPS)
         assert command.wait(MAX_WAIT_SECONDS) == 0, (tmp_path / "command.out").read_text()
     finally:

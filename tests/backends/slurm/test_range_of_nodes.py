@@ -80,7 +80,7 @@ def test_plan_asks_for_the_range_that_the_layout_can_use_and_shows_both_ends(tmp
     planned = plan(tmp_path, site="example", nodes="4-9", gpus_per_node=4, tp=2, pp=4, cp=1)
     header = [line for line in planned.jobs["train"].scripts[0].splitlines() if line.startswith("#SBATCH")]
     assert {"#SBATCH --nodes=4-8", "#SBATCH --gpus-per-node=4", "#SBATCH --no-kill"} <= set(header)
-    assert not any("--ntasks=" in line or "--gpus-per-task" in line for line in header)
+    assert not any("--ntasks" in line or "--gpus-per-task" in line for line in header)
     lower, upper = planned.estimates["train"]["node_range"]
     assert (lower["ranks"], upper["ranks"]) == (16, 32)
     assert lower["seconds"] / 2 <= upper["seconds"] < lower["seconds"]

@@ -67,9 +67,6 @@ def request_flags(need: Need, site: Site, common: Mapping[str, str | bool]) -> F
     flags = part_flags({**common, "time": str(minutes)}, part, site)
     flags |= _shape_flags(need, offer.size, site, flags)
 
-    if need.max_nodes:
-        flags = _with_node_range(need, flags)
-
     if need.kind == "pools":
         # The site's flags give the cores and memory of one worker. The pool's size already includes them, so
         # it replaces them.
@@ -81,12 +78,19 @@ def request_flags(need: Need, site: Site, common: Mapping[str, str | bool]) -> F
     if _requests_memory_per_node(need, offer, site, flags):
         flags.pop("mem-per-cpu", None)
         flags["mem"] = _memory_per_node(part, offer, flags)
-    return flags
+    return _with_node_range(need, flags) if need.max_nodes else flags
 
 
 def _with_node_range(need: Need, flags: Flags) -> Flags:
-    """Return the flags with a range of nodes, and without those that need a fixed number of tasks."""
-    ranged = {name: value for name, value in flags.items() if name not in ("ntasks", "gpus-per-task", "gpus")}
+    """Return the flags with a range of nodes, and with amounts for each node in place of counts of tasks.
+
+    From ``--ntasks-per-node``, sbatch 22.05 derives a total for the lower end, and then grants no more nodes.
+    So the job asks for one large task on each node, which its srun step divides among the ranks.
+    """
+    counts_of_tasks = ("ntasks", "ntasks-per-node", "gpus-per-task", "gpus")
+    ranged = {name: value for name, value in flags.items() if name not in counts_of_tasks}
+    if cpus := _read_count(flags, "cpus-per-task"):
+        ranged["cpus-per-task"] = str(need.tasks_per_node * cpus)
     ranged["nodes"] = f"{flags['nodes']}-{need.max_nodes + need.spare_nodes}"
     if flags.keys() & {"gpus-per-task", "gpus"}:  # sbatch(1): --gpus-per-task needs an explicit task count
         gpu_type = str(flags.get("gpus-per-task") or flags.get("gpus")).rpartition(":")[0]

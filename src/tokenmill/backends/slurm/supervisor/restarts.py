@@ -277,7 +277,7 @@ class _Supervisor:
         """
         command = _step_command(self._options.srun, step, self._nodes if self._outlives_nodes else ())
         if self._options.tasks_per_node:
-            command = _with_num_tasks(command, len(self._nodes) * self._options.tasks_per_node)
+            command = _with_num_tasks(command, len(self._nodes), self._options.tasks_per_node)
         is_stop_requested = False
         self._next_check = float("inf")
         with subprocess.Popen(command) as self._process:
@@ -428,10 +428,11 @@ def _step_command(srun: Sequence[str], step: int, nodes: Sequence[str]) -> list[
     return command
 
 
-def _with_num_tasks(srun: Sequence[str], num_tasks: int) -> list[str]:
-    """Return the srun command with another number of ranks."""
+def _with_num_tasks(srun: Sequence[str], num_nodes: int, tasks_per_node: int) -> list[str]:
+    """Return the srun command with the number of ranks that fills ``num_nodes``."""
+    size_flags = [f"--ntasks={num_nodes * tasks_per_node}", f"--ntasks-per-node={tasks_per_node}"]
     position = next(index for index, word in enumerate(srun) if word.startswith("--ntasks="))
-    return [*srun[:position], f"--ntasks={num_tasks}", *srun[position + 1 :]]
+    return [*srun[:position], *size_flags, *srun[position + 1 :]]
 
 
 def _backoff(streak: Sequence[Verdict], poll_seconds: float) -> float:
