@@ -116,6 +116,12 @@ def slurm(*words: str) -> str:
     return subprocess.run(words, capture_output=True, text=True, check=True, timeout=60).stdout.strip()
 
 
+def resume_nodes() -> None:
+    """Return the nodes that are down to service. One that registers meanwhile returns by itself."""
+    for node in set(slurm("sinfo", "--noheader", "--Node", "--states=down", "--format=%N").split()):
+        subprocess.run(["scontrol", "update", f"NodeName={node}", "State=RESUME"], check=False)
+
+
 def show(job: str) -> dict[str, str]:
     return dict(re.findall(r"(\w+)=(\S*)", slurm("scontrol", "show", "job", job)))
 
@@ -137,8 +143,7 @@ def other_job():
         time.sleep(0.2)
     yield job
     slurm("scancel", "--me")
-    if down := ",".join(set(slurm("sinfo", "--noheader", "--Node", "--states=down", "--format=%N").split())):
-        slurm("scontrol", "update", f"NodeName={down}", "State=RESUME")
+    resume_nodes()
 
 
 def submit_with_tokenmill(training: Training) -> subprocess.Popen[bytes]:
@@ -172,7 +177,7 @@ def test_training_on_three_then_two_then_four_nodes_equals_one_rank(tmp_path, on
         assert (ranks[0]["SLURM_JOB_ID"], show(job)["Restarts"]) == (job, "0")
 
         # All nodes become free, and it reaches its time limit.
-        slurm("scontrol", "update", f"NodeName={lost_node}", "State=RESUME")
+        resume_nodes()
         slurm("scancel", other_job)
         training.wait_until(lambda: slurm("sinfo", "--noheader", f"--nodes={lost_node}", "-o%t") == "idle")
         minutes = math.ceil((parse_duration(show(job)["RunTime"], "RunTime") + 45) / 60)

@@ -259,7 +259,7 @@ class AllocationExecutor:
             SubmissionError: the job is too large for the allocation.
         """
         check_shared_folder(launch.folder.url, self.name)
-        self.held.refresh()
+        self.held.refresh(at_once=self._suspects_nodes)  # no step can start on a node that the job has lost
         if self._suspects_nodes:
             self._suspects_nodes = False
             self.held.drop_dead_nodes(launch.folder.run_url)

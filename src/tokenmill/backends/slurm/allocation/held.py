@@ -144,9 +144,10 @@ class HeldAllocation:
         counts = [self.nodes[node].gpus for node in nodes]
         return [f"--gres=gpu:{counts[0]}" if len(set(counts)) == 1 else f"--gpus={sum(counts)}"]
 
-    def refresh(self) -> None:
-        """Drop the nodes that have failed and update the time limit, at most once per poll interval."""
-        if time.monotonic() < self._last_refresh_time + self._poll_seconds or self.is_ending:
+    def refresh(self, *, at_once: bool = False) -> None:
+        """Drop the nodes that have failed and update the time limit, by default once per poll interval."""
+        is_due = at_once or time.monotonic() >= self._last_refresh_time + self._poll_seconds
+        if not is_due or self.is_ending:
             return
         try:
             names = set(self._query(_QUERY_SECONDS))
