@@ -67,7 +67,7 @@ def test_custom_entry_with_trainer_config_gets_plan_checks_and_memory_estimate(e
     assert fitting.exit_code == 0, fitting.output
     assert "activations at the peak" in fitting.stdout
 
-    for wrong, tasks in (({"vocab_size": 100}, 1), ({}, 4)):
+    for wrong, tasks in (({"vocab_size": 100}, 1), ({"microbatch_size": 3}, 4)):
         training = job(entry, TRAINERS[entry](SMALL | wrong), tasks=tasks)
         refused = plan(train=training)
         assert refused.exit_code == 1

@@ -151,6 +151,6 @@ def test_any_number_of_replicas_is_accepted_and_much_padding_gets_a_warning() ->
     spec = build_spec(changed(batch_size=512, microbatch_size=16), MODEL, is_gpu=True)
     assert layout_refusal(spec, 56) is None
     [warning] = describe_padding(spec, 56, "train")
-    assert warning.startswith("43% of the computation is padding")
+    assert warning.startswith("43% of the work is padding (32 microbatches on 56 replicas)")
     assert warning.endswith("--set train.microbatch_size=2")
     assert describe_padding(replace(spec, microbatch_size=2), 56, "train") == ()

@@ -50,14 +50,12 @@ def describe_padding(spec: TrainingSpec, num_ranks: int, prefix: str) -> tuple[s
     share = padding_share(parallel, batch_size, spec.microbatch_size, dp=dp)
     if share <= _MAX_QUIET_PADDING_SHARE:
         return ()
-    advice = "Fewer ranks would be as fast"
+    advice = f"A batch of {round(batch_size / (1 - share))} would take no longer"
     size = _choose_microbatch_size(spec, dp)
     if padding_share(parallel, batch_size, size, dp=dp) < share:
-        advice = f"Smaller microbatches train the same model with less: --set {prefix}.microbatch_size={size}"
-    return (
-        f"{share:.0%} of the computation is padding, since a batch of {batch_size} in microbatches of "
-        f"{spec.microbatch_size} does not fill the passes of {counted(dp, 'data parallel rank')}. {advice}",
-    )
+        advice = f"To reduce it: --set {prefix}.microbatch_size={size}"
+    microbatches = f"{batch_size // spec.microbatch_size} microbatches on {counted(dp, 'replica')}"
+    return (f"{share:.0%} of the work is padding ({microbatches}). {advice}",)
 
 
 def _choose_microbatch_size(spec: TrainingSpec, dp: int) -> int:
