@@ -53,7 +53,8 @@ def test_doctor_check_job_copies_model_layout_and_resources_of_the_job_but_no_in
     assert built.models["checkpoint"].num_parameters == 8_030_261_248  # Llama 3 8B
     assert (built.pretraining.seq_len, built.pretraining.parallel.tp) == (4096, 2)
     own = gang.resources
-    assert (own.tasks, own.gpus, own.cpus, own.node_groups) == (64, 1, 8, (2,))
+    assert (own.tasks, own.gpus, gang.sized, own.node_groups) == (64, 1, ("cpus",), (2,))
+    assert own.memory_bytes > 8e9
     assert (own.segments, own.time_seconds, gang.inputs) == (1, 1800, {})
 
 

@@ -1,8 +1,8 @@
 """Refuse the options and inputs of a job that are valid in form, but cannot be meant.
 
 Most are slips of typing, such as the learning rate 3e4 for 3e-4. A value that is merely unusual gets a
-warning. ``role_checks`` calls this module for every job. The options are read by the names of their fields, so
-that a custom entry with a training role is checked too.
+warning. ``role_checks`` calls this module for every job. The options are read by the names of their fields,
+so that a custom entry with a training role is checked too.
 """
 
 import math

@@ -19,6 +19,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.training.planning.checks import as_trainer_config
+from tokenmill.training.planning.host_memory import estimate_host_bytes
 from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.sizing import planned
 from tokenmill.training.planning.spec import resolve_spec
@@ -61,14 +62,21 @@ def plan_checks(
     for job in recipe.jobs:
         if job.name not in chosen_names:
             continue
-        check = _build_check_config(job, options_by_job[job.name], build_request(job))
+        options = options_by_job[job.name]
+        request = build_request(job)
+        check = _build_check_config(job, options, request)
+        resources = _gang_resources(job, check, doctor.resources)
+        if isinstance(options, TrainerConfig) and resources.memory_bytes == Resources.memory_bytes:
+            needed_bytes = estimate_host_bytes(options, request)  # as a run would request
+            resources = replace(resources, memory_bytes=max(resources.memory_bytes, needed_bytes))
         gang = Job(
             name=job.name,
             entry=f"{run.__module__}.{run.__name__}",
             config=plain(replace(check, started=doctor.config["started"])),
             layout="gang",
             sharding=Sharding(mode="whole"),
-            resources=_gang_resources(job, check, doctor.resources),
+            resources=resources,
+            sized=("cpus",) if "cpus" in job.sized and resources.gpus else (),
             allow_modules=job.allow_modules,
         )
         on_site = (recipe.site_hardware or {}).get(job.name)
