@@ -2,6 +2,9 @@
 
 import json
 import shutil
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -96,6 +99,22 @@ def test_evaluate_after_resumed_training_scores_only_the_new_checkpoints():
     assert list(list_steps()) == ["longer@10", "longer@20", "longer@30"]
     added = [name.rpartition("-")[0] for name in list_scoring_jobs() if name not in before]
     assert added == ["evaluate-longer_30"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lora", ["", "--lora"])
+def test_follow_scores_each_step_of_a_fine_tuning_that_runs_in_another_process(lora):
+    train = f"{TRAIN} --steps 6 --save-steps 2 --keep-steps 0 {lora}"
+    invoke(f"{train} --run-dir whole --save-total-limit 3")
+    invoke(f"evaluate a=whole@all {SCORE} --run-dir undisturbed")
+    words = [sys.executable, "-m", "tokenmill.cli", *f"{train} --run-dir live --save-total-limit 1".split()]
+    with subprocess.Popen(words) as training:
+        while training.poll() is None and not Path("live/run.json").exists():
+            time.sleep(0.05)
+        invoke(f"evaluate a=live --follow {SCORE}")
+    assert list_steps() == {"a@2": 2, "a@4": 4, "a@6": 6}
+    for name, result in ranked_models("undisturbed").items():
+        assert ranked_models("scores")[name]["tasks"] == result["tasks"]
 
 
 @pytest.mark.slow

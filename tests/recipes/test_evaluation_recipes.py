@@ -6,9 +6,11 @@ from pathlib import Path
 
 from served import serving
 from trained import TEXTS, write_checkpoints
+from typer.testing import CliRunner
 
 from tokenmill.api.evaluation_results import ranked_models
 from tokenmill.backends.local import LocalExecutor
+from tokenmill.cli import app
 from tokenmill.config.yaml_values import load_yaml
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.recipes import load_recipe
@@ -65,12 +67,10 @@ def test_train_and_evaluate_and_follow_training_recipes_evaluate_the_same_steps(
         "jobs.train.config.every_steps=2",
         *(f"jobs.train.config.trainer.{option}" for option in tiny),
     )
-    follower = run(
-        "follow-training",
-        tmp_path / "follower",
-        f"jobs.follow.config.models=[{training}]",
-        f"jobs.follow.config.tasks=[{tmp_path}/items.jsonl]",
-    )
+    follower = tmp_path / "follower"
+    words = ["run", "follow-training", "--folder", training, "--items", tmp_path / "items.jsonl"]
+    done = CliRunner().invoke(app, [*map(str, words), "--executor", "local", "--run-dir", str(follower)])
+    assert done.exit_code == 0, done.output
     for results in (read_outputs(training, "train", "results"), [*ranked_models(str(follower)).values()]):
         assert [result["model"]["step"] for result in results] == [2, 4]
         assert results[-1]["tasks"]["animals"]["num_items"] == 1

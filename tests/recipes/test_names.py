@@ -52,8 +52,8 @@ def test_every_entry_function_declares_its_input_and_output_ports(entry):
     function, cls = load_entry(entry)
     found = ports_of(function, cls(**NEEDED.get(entry.removeprefix("tokenmill."), {})))
     assert found is not None, f"{entry} has no @ports"
-    # These work from a budget, from generated tasks, and from benchmarks that they download.
-    from_config_alone = ("sizing.run_vocabulary", "mixture.tasks.run", "clean.items.run")
+    # These work from a budget, from generated tasks, from downloaded benchmarks, and from another run.
+    from_config_alone = ("sizing.run_vocabulary", "mixture.tasks.run", "clean.items.run", "following.run")
     assert bool(found.needs) != entry.endswith(from_config_alone)
     assert any(found.gives)
     written = re.findall(r"""task\.output\(f?"(\w+)/""", inspect.getsource(inspect.unwrap(function)))

@@ -415,7 +415,8 @@ def test_built_in_entries_declare_the_role_that_is_inferred_for_older_job_folder
         if path.parent.name != "testing" and path.name != "estimate.py"  # which has an example
     ]
     declared = {entry: role_of_entry(entry).name for entry in entries}
-    assert {"", *declared.values()} == ROLE_FACTS.keys() >= ROLES.keys()
+    only_in_stored_runs = "checkpoint_evaluation"
+    assert {"", only_in_stored_runs, *declared.values()} == ROLE_FACTS.keys() >= ROLES.keys()
     run_users_code = {"tokenmill.mapping.job.run", "tokenmill.datatrove.ranks.run"}
     assert {entry for entry, role in declared.items() if not role} == run_users_code
     assert {entry: read_kind(None, entry, {}).role for entry in entries} == declared

@@ -679,7 +679,9 @@ def _drive_rounds(
     from tokenmill.api import following  # deferred: it imports the evaluation
 
     follower = following.RunFollower(run_dir, arguments.executor.poll_seconds)
-    if not follower.is_following() and arguments.relay is not None:  # a controller outlived the following
+    if not follower.is_following() and arguments.relay is not None:
+        # A controller does not restart a following that has ended or was cancelled.
+        _drive_and_report(arguments, run_dir, placement, notifier, output)
         return
     on_first_start = arguments.on_start
 

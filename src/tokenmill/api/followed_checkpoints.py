@@ -100,6 +100,13 @@ class FollowedTraining:
         """Whether the job has finished its last step and written its result."""
         return has_manifest(self._history.folder.url)
 
+    def read_columns(self) -> Mapping[str, str]:
+        """Return the columns of the rows that a fine-tuning learns from, which its models will record."""
+        source = self._history.folder.sources.get("examples")
+        if source is None or not source.folder or not is_job(source.folder):
+            return {}
+        return dict(JobFolder(source.folder).job.config.get("columns") or {})
+
     def list_models(self) -> dict[str, FollowedModel]:
         """Return the checkpoints that ``RUN@all`` names now, by their names in the table of scores."""
         return {

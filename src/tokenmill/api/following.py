@@ -31,7 +31,7 @@ from tokenmill.config.values import Place, build, plain
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError, InputChangedError, InputError, TokenmillError
 from tokenmill.evaluation.analysis import scorecard
-from tokenmill.evaluation.following import FollowedModel, FollowingConfig, FollowingState
+from tokenmill.evaluation.following import STAND_IN, FollowedModel, FollowingConfig, FollowingState
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.launch import Launch, new_token
 from tokenmill.executors.references.edits import EditOptions, follow_edits
@@ -87,7 +87,7 @@ class RunFollower:
                 training.reserve()
             first_round = self.plan_round(_with_config(recipe, job, config), is_dry_run=is_dry_run)
             if len(first_round.jobs) == 1:
-                self._fetch_benchmarks(job, config)
+                _fetch_benchmarks(job, config, self._open_trainings(config.state)[0].read_columns())
             yield first_round
         finally:
             for training in trainings:
@@ -136,7 +136,8 @@ class RunFollower:
         finished = [
             name for name in models if models[name] == state.models.get(name) and self._is_scored(name)
         ]
-        if has_training_ended and not any(model.training for model in models.values()):
+        has_checkpoint = any(model.training for model in models.values())
+        if has_training_ended and not has_checkpoint:
             raise InputError(
                 "the training has ended without a checkpoint",
                 where=", ".join(state.trainings.values()),
@@ -146,6 +147,8 @@ class RunFollower:
         num_restarts = state.num_restarts + (1 if state.has_ended and not has_ended else 0)
         new_state = replace(state, models=models, has_ended=has_ended, num_restarts=num_restarts)
         recipe = _with_config(recipe, job, replace(config, state=new_state))
+        if not has_checkpoint:  # the other models wait for it, since they are asked with its trained columns
+            return _merge_rounds(recipe, None, [], {})
         if len(finished) == len(models) and list(models) == _list_ranked(recipe):
             return recipe
         with contextlib.chdir(state.working_dir), releasing_command_holds():
@@ -184,15 +187,6 @@ class RunFollower:
                 fix=f"restore the files, and type: tokenmill resume {shlex.quote(self._run_url)}; "
                 "or follow with another --run-dir",
             )
-
-    def _fetch_benchmarks(self, job: Job, config: FollowingConfig) -> None:
-        """Check the options and download the benchmarks now, since a compute node may have no internet."""
-        values = build_values({}, _build_section(config))
-        # The model is the output of a job that has not run, as in a recipe that trains and then evaluates.
-        values.mapping["jobs"] = {job.name: {"entry": job.entry, "config": {"models": list(config.models)}}}
-        model = {"checkpoint": f"{job.name}.checkpoint", "tokenizer": f"{job.name}.tokenizer"}
-        values.mapping["benchmarks"]["models"] = {"checkpoint": model}
-        recipe_of_values(values, parse_overrides(config.overrides))
 
     def begin_round(self) -> None:
         """Update the subscriptions, and end the following if this is the last round.
@@ -351,6 +345,31 @@ def _build_section(config: FollowingConfig) -> dict[str, Any]:
         else:
             section["tasks"] = [*section.get("tasks", ()), name]
     return section if section.get("suite") or section.get("tasks") else section | {"suite": DEFAULT}
+
+
+def _fetch_benchmarks(following: Job, config: FollowingConfig, trained_columns: Mapping[str, str]) -> None:
+    """Check the options and download the benchmarks before the first checkpoint exists.
+
+    The first round may be planned on a compute node, which may have no internet.
+    """
+
+    def load(section: Mapping[str, Any]) -> None:
+        values = build_values({}, section)
+        # The model is the output of a job that has not run, as in a recipe that trains and then evaluates.
+        name = following.name
+        values.mapping["jobs"] = {name: {"entry": following.entry, "config": {"models": list(STAND_IN)}}}
+        model = {"checkpoint": f"{name}.checkpoint", "tokenizer": f"{name}.tokenizer"}
+        values.mapping["benchmarks"]["models"] = {"checkpoint": model}
+        recipe_of_values(values, parse_overrides(config.overrides))
+
+    section = _build_section(config)
+    try:
+        load(section)
+    except (ConfigError, InputError):
+        if not trained_columns:
+            raise
+        # A checkpoint will bring the columns of its training, which the user's rows may have too.
+        load(section | {"columns": {**trained_columns, **(section.get("columns") or {})}})
 
 
 def _load_scoring_jobs(

@@ -24,7 +24,7 @@ def wake_subscribers(job_url: str) -> None:
 
                 wake_gate(locate_gate(url))
     except (TokenmillError, OSError, LookupError) as error:
-        _log.warning("cannot tell an evaluation about the new checkpoint, so it will start later: %s", error)
+        _log.warning("cannot notify an evaluation of the new checkpoint, so it will start later: %s", error)
 
 
 def is_active(run_url: str) -> bool:

@@ -6,7 +6,7 @@ The main modules:
 
     runner       the entry that evaluates checkpoints or an endpoint
     in_training  evaluation inside the training job
-    following    the job that stands for a training whose checkpoints another run scores
+    following    the job that represents a training whose checkpoints another run scores
     tasks/       turns benchmark rows into multiple-choice items and generative problems
     questions    reads and checks the questions of a shard
     evaluator    the loop over one shard; journal makes it resumable, and shard_header identifies it

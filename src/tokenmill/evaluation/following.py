@@ -1,4 +1,4 @@
-"""The job that stands for a training which an evaluation follows.
+"""The job that represents a followed training in an evaluation's run.
 
 An evaluation that follows a training grows in rounds (see ``api.following``). Its recipe has this one job
 besides those that score the checkpoints. The job's config says what to follow, and lists the checkpoints that
@@ -11,13 +11,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import SkipSmokeTest
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.jobs.ports import role
+from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 ENTRY = "tokenmill.evaluation.following.run"
+STAND_IN = ("the first checkpoint",)
+"""The ``models`` of a job that takes the place of the training, while the options are checked in advance."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +51,7 @@ class FollowingState:
     has_ended: bool = False
     """Whether the trainings have ended and all their checkpoints are scored."""
     num_restarts: int = 0
-    """How often following has begun again after it had ended."""
+    """The number of times that following has started again after it had ended."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,7 +84,13 @@ class FollowingConfig:
 
 
 @role("following")
+@ports(
+    lambda config: Ports(gives=("checkpoint", "tokenizer") if config.models == STAND_IN else ("followed",))
+)
 def run(config: FollowingConfig, task: Task) -> None:
     """Score each checkpoint of a training run while the training runs."""
-    models = config.state.models.values() if config.state else ()
-    task.counters.add("scored_checkpoints", sum(bool(model.training) for model in models))
+    models = config.state.models if config.state else {}
+    steps = {name: model.step for name, model in models.items() if model.training}
+    with task.output("followed/steps.json") as file:
+        file.write(storage.dump_json(steps, indent=1))
+    task.counters.add("scored_checkpoints", len(steps))

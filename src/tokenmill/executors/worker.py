@@ -278,7 +278,7 @@ def _run_merges(folder: JobFolder, launch: str) -> None:
         own_launch = Launch(token=new_token(), folder=merge, num_tasks=1)
         record_intent(own_launch, "local")
         merge.redactor = folder.redactor
-        # The stop request that tells the tasks of a complete job to exit is not meant for the merge.
+        # The stop request that ends the tasks of a complete job is not meant for the merge.
         work_array(merge, TaskPosition(launch=own_launch.token), Stop(), None)
         if merge.finish(own_launch.token) and shutil.which("squeue"):
             for token in slurm_launches:

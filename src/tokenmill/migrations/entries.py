@@ -41,7 +41,7 @@ If an entry moves again, update its rows, and add one for the name that it had l
 _CURRENT_NAMES = {f"tokenmill.{old}": f"tokenmill.{new}" for old, new in _RENAMED.items()}
 _FIRST_NAMES = {new: old for old, new in reversed(_CURRENT_NAMES.items())}
 _REMOVED = {"tokenmill.evaluation.follow.run": "tokenmill evaluate TRAINING --follow --tasks NAME"}
-"""What to do instead, for each entry that is gone."""
+"""The command that replaces each removed entry."""
 
 
 def explain_removal(entry: str) -> str:

@@ -70,7 +70,7 @@ def join_measures(run_url: str, sweep: Sweep, measures: Measures) -> Measures:
 def _find_trainings(run_url: str, sweep: Sweep) -> dict[str, str]:
     """Return for each swept job the training whose model it reads, or the job itself if there is none.
 
-    A job that is swept over further values than its training also stands for itself.
+    A job that is swept over further values than its training is also its own entry.
     """
     run = read_run(run_url)
     kinds = read_kinds(run)

@@ -35,7 +35,7 @@ _log = logging.getLogger("tokenmill")
 
 @dataclass(frozen=True, kw_only=True)
 class GateSleep:
-    """What the gate of a following evaluation waits for."""
+    """The conditions for which the gate of a following evaluation waits."""
 
     job_ids: tuple[str, ...] = ()
     """The SLURM jobs of the trainings."""
@@ -54,8 +54,9 @@ def _list_awaited(run_url: str) -> dict[str, JobFolder]:
     for place in list_followed(following):
         training_run, _, job = place.rpartition(":")
         folder = folders_of(training_run).get(job)
-        if folder is not None:
-            awaited[locate_subscription(training_run, job, run_url)] = folder
+        url = locate_subscription(training_run, job, run_url)
+        if folder is not None and storage.exists(url):  # a finished, read-only run has no subscription
+            awaited[url] = folder
     return awaited
 
 
@@ -75,7 +76,7 @@ def plan_sleep(run_url: str) -> GateSleep:
 
 
 def announce_gate(run_url: str, job_id: str, name: str) -> None:
-    """Tell the followed trainings which gate to wake."""
+    """Record in each followed training's run the gate that its next save wakes."""
     gate = {"job_id": job_id, "name": name, "route": current_cluster()}
     for url, folder in _list_awaited(run_url).items():
         storage.write_atomic(locate_gate(url), storage.dump_json(gate))
