@@ -25,6 +25,8 @@ ROOT = Path(__file__).parents[2]
 NUM_STEPS = 12
 MAX_WAIT_SECONDS = 600
 """It only ends a test that hangs."""
+MIN_SECONDS_LEFT = 140
+"""Time that a job has at least after its limit is shortened. It is asked to stop 90 seconds before."""
 # Seven microbatches divide among none of two, three and four replicas.
 TRAINING = (
     "--data a.tokens --heldout b.tokens --preset test --dtype float32 --seq-len 32 --batch-size 7 "
@@ -169,6 +171,10 @@ def test_training_on_three_then_two_then_four_nodes_equals_one_rank(tmp_path, on
         job = ranks[0]["SLURM_JOB_ID"]
         training.wait_until(lambda: any(tmp_path.glob("run/jobs/train-*/progress/step-000002/index.json")))
 
+        # Without accounting, SLURM cannot update a job that has lost a node. So its limit is shortened now.
+        minutes = math.ceil((parse_duration(show(job)["RunTime"], "RunTime") + MIN_SECONDS_LEFT) / 60)
+        slurm("scontrol", "update", f"JobId={job}", f"TimeLimit={minutes}")
+
         # It loses a node, and continues in the same allocation.
         lost_node = max({rank["SLURMD_NODENAME"] for rank in ranks} - {show(job)["BatchHost"]})
         slurm("scontrol", "update", f"NodeName={lost_node}", "State=DOWN", "Reason=test")
@@ -180,8 +186,6 @@ def test_training_on_three_then_two_then_four_nodes_equals_one_rank(tmp_path, on
         resume_nodes()
         slurm("scancel", other_job)
         training.wait_until(lambda: slurm("sinfo", "--noheader", f"--nodes={lost_node}", "-o%t") == "idle")
-        minutes = math.ceil((parse_duration(show(job)["RunTime"], "RunTime") + 45) / 60)
-        slurm("scontrol", "update", f"JobId={job}", f"TimeLimit={minutes}")
         training.wait_for_size(4)
         training.allow_steps(NUM_STEPS)
         assert command.wait(MAX_WAIT_SECONDS) == 0, (tmp_path / "command.out").read_text()
