@@ -1,7 +1,7 @@
 """Find the text of a stored row whose ``RowLayout`` lacks ``has_text_cells``.
 
 This module reads the earlier version of the row format, which lacks that field. The text of such a row joins
-all values of a chat message except the speaker. A job that reads the row must find the same cells, to tell
+all values of a chat message except the speaker. A job that reads the row must find the same cells, to detect
 whether a block has changed the text and to write the change back.
 """
 
