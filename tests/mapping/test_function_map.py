@@ -307,19 +307,31 @@ def test_map_refuses_old_results_after_a_new_file_in_a_folder_that_the_function_
 
 
 @pytest.mark.not_quick
-def test_map_follows_a_parquet_file_that_the_function_opens_for_pyarrow():
+def test_map_refuses_old_results_after_an_edit_of_a_file_that_a_native_library_reads():
     pyarrow = pytest.importorskip("pyarrow")
     parquet = pytest.importorskip("pyarrow.parquet")
 
-    def count(number):
-        with open(f"{number}.parquet", "rb") as file:
-            return len(parquet.read_table(file))
+    def count(name):
+        table = parquet.read_table(f"tab/{name}.parquet")
+        parquet.write_table(table, f"tab/{name}.copy.parquet")
+        return len(table)
 
-    parquet.write_table(pyarrow.table({"x": [1]}), "1.parquet")
-    assert run_map(count, [1]) == [1]
-    parquet.write_table(pyarrow.table({"x": [1, 2]}), "1.parquet")
-    with pytest.raises(InputChangedError, match=r"'1\.parquet' has changed"):
-        run_map(count, [1])
+    def write(name, num_rows):
+        parquet.write_table(pyarrow.table({"x": range(num_rows)}), f"tab/{name}.parquet")
+
+    Path("tab").mkdir()
+    write("a", 1)
+    Path("tab/b.parquet").write_text("damaged")
+    assert run_map(count, ["a", "b"], return_exceptions=True)[0] == 1
+    # No result depends on the file of a failed item, on an output, or on a file's time.
+    write("b", 2)
+    write("a.copy", 5)
+    Path("tab/a.parquet").touch()
+    assert run_map(count, ["a", "b"]) == [1, 2]
+    write("a", 3)
+    with pytest.raises(InputChangedError, match=r"the file 'tab/a\.parquet' has changed\n"):
+        run_map(count, ["a", "b"])
+    assert run_map(count, ["a", "b"], use_new_inputs=True) == [3, 2]
 
 
 @pytest.mark.not_quick

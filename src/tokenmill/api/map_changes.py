@@ -9,6 +9,7 @@
     the surroundings of the function (``mapping.surroundings``)    refused
     another file that the function has opened for reading          refused
     the names in another folder that the function has listed       refused
+    a file whose path the function computes for a native reader    refused
 
 A folder that an item or its command names counts as one file.
 
@@ -22,6 +23,7 @@ import os
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
@@ -37,6 +39,7 @@ from tokenmill.mapping.outcomes import list_outcome_files
 from tokenmill.mapping.records import Codec, RecordKind
 from tokenmill.mapping.reuse import MapJob, list_jobs, list_keys, list_trusted_files, read_stored_keys
 from tokenmill.mapping.surroundings import Surroundings, SurroundingsRecord
+from tokenmill.mapping.template_files import TemplateFiles
 from tokenmill.mapping.unwatched_data import list_changed_paths
 from tokenmill.mapping.used_packages import find_used_packages
 from tokenmill.run_folder.changes import describe_changes
@@ -68,6 +71,7 @@ class MapCall:
     items: Sequence[Any]
     item_digests: bytes
     surroundings: Surroundings
+    template_files: TemplateFiles
     modules: Sequence[str] = ()
     """The names of the modules that the function refers to."""
     code_files: Sequence[str] = ()
@@ -118,6 +122,7 @@ def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOpt
     other_changes += results.list_unwatched_changes()
     other_changes += results.list_opened_changes()
     other_changes += results.list_listing_changes()
+    other_changes += results.list_template_changes()
     files = results.compare_files()
     if options.keeps_old:
         if kept := [*other_changes, *files.certain.values(), *files.doubtful.values()]:
@@ -199,6 +204,8 @@ class _Results:
         self._call = call
         self._record = record
         self._jobs: list[MapJob] = []
+        self._job_numbers: dict[int, int] = {}
+        """The position in ``_jobs`` of the job that has each item's result, by the item's index."""
         self.versions: dict[int, Sequence[FileVersion]] = {}
         for job in list_jobs(call.run_url, call.config, call.item_digests):
             num_before = len(self.versions)
@@ -207,6 +214,7 @@ class _Results:
                 if outcome.kind == RecordKind.RESULT and index not in self.versions:
                     versions, pickled = split_result(outcome.data)
                     self.versions[index] = versions or self._read_old_versions(index, pickled, confirm_trust)
+                    self._job_numbers[index] = len(self._jobs)
             if len(self.versions) > num_before:
                 self._jobs.append(job)
         self.job_digests = [job.config.digest for job in self._jobs]
@@ -273,6 +281,44 @@ class _Results:
             if not any(start <= changed_at <= end for start, end in self._find_periods()):
                 changes.append(f"other files now match {pattern!r}")
         return changes
+
+    def list_template_changes(self) -> list[str]:
+        """Describe the changes of the files that the function's path templates name for finished items."""
+        recorded = self._record.data_files
+        current = self._call.surroundings.template_files
+        suspects = {path for path, identity in current.items() if recorded.get(path, identity) != identity}
+        if not suspects:
+            return []
+        suspects = self._omit_observed(suspects)
+        periods = self._find_periods()
+        changed = set()
+        for paths, indices in self._call.template_files.items():
+            ends = [periods[self._job_numbers[index]][1] for index in indices if index in self.versions]
+            if not ends:
+                continue
+            for path in suspects.intersection(paths):
+                changed_at = self._find_change_time(path)
+                is_own_output = any(start <= changed_at <= end for start, end in periods)
+                if changed_at > min(ends) and not is_own_output:
+                    changed.add(path)
+        return [f"the file {path!r} has changed" for path in sorted(changed)]
+
+    def _omit_observed(self, paths: set[str]) -> set[str]:
+        """Leave out the paths that items name, and those whose reader is evidently written in Python.
+
+        Such a reader has opened a file with the same folder and suffix, so its own files have versions.
+        """
+        versions = {version for versions in self.versions.values() for version in versions}
+        named = {Path(version.path).absolute() for version in versions if not version.is_opened}
+        opened = {
+            Path(version.path).absolute() for version in versions if version.is_opened and not version.matches
+        }
+        opened_kinds = {(path.parent, path.suffix) for path in opened}
+
+        def is_observed(path: Path) -> bool:
+            return (path.parent, path.suffix) in opened_kinds or not named.isdisjoint([path, *path.parents])
+
+        return {path for path in paths if not is_observed(Path(path).absolute())}
 
     def _read_old_versions(
         self, index: int, pickled: bytes, confirm_trust: Callable[[], object]
@@ -355,8 +401,10 @@ def _find_end_time(job: MapJob) -> float:
     return max((storage.written_at(url) or 0.0 for url in urls), default=0.0)
 
 
-def _find_change_time(folder: str) -> float:
-    """Return the Unix time at which a file below a folder was last added, written or deleted."""
-    files = list_folder(folder).statuses
-    folders = {folder, *(os.path.join(folder, os.path.dirname(name)) for name in files)}
-    return max(*map(os.path.getmtime, folders), *(status.st_ctime for status in files.values()))
+def _find_change_time(path: str) -> float:
+    """Return the Unix time at which a file, or a file below a folder, was last added, written or deleted."""
+    if not os.path.isdir(path):
+        return max(os.path.getmtime(path), os.path.getctime(path))
+    files = list_folder(path).statuses
+    folders = {path, *(os.path.join(path, os.path.dirname(name)) for name in files)}
+    return max([*map(os.path.getmtime, folders), *(status.st_ctime for status in files.values())])

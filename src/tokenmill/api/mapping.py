@@ -57,7 +57,7 @@ from tokenmill.mapping.batches import MapConfig
 from tokenmill.mapping.command import ShellCommand
 from tokenmill.mapping.command_context import find_imported_modules
 from tokenmill.mapping.item_files import split_result
-from tokenmill.mapping.named_files import find_named_files
+from tokenmill.mapping.named_files import find_named_files, find_path_templates
 from tokenmill.mapping.outcomes import build_item_error
 from tokenmill.mapping.records import Codec, RecordKind, failure_record
 from tokenmill.mapping.reuse import UNWANTED, MapJob, list_jobs, read_records
@@ -68,6 +68,7 @@ from tokenmill.mapping.surroundings import (
     read_record,
     read_surroundings,
 )
+from tokenmill.mapping.template_files import find_template_files
 from tokenmill.mapping.unwatched_data import digest_paths
 from tokenmill.mapping.versions import FunctionParts, read_parts, save_parts
 from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, find_standard_name
@@ -191,15 +192,21 @@ def load_map(
         find_variable_names(digester.code_objects, code.files), placement
     )
     modules = find_imported_modules(function) if isinstance(function, ShellCommand) else []
+    run_url = storage.absolute(run_dir)
+    template_files = find_template_files(find_path_templates(function, code.files), item_list, run_url)
     call = MapCall(
-        run_url=storage.absolute(run_dir),
+        run_url=run_url,
         config=config,
         function=function,
         items=item_list,
         item_digests=item_digests,
         surroundings=read_surroundings(
-            task_variables, [*code.data_files, *modules], find_named_files(function, code.files)
+            task_variables,
+            [*code.data_files, *modules],
+            find_named_files(function, code.files),
+            {path for paths in template_files for path in paths},
         ),
+        template_files=template_files,
         modules=sorted(digester.modules),
         code_files=[*code.files, *modules],
     )

@@ -10,6 +10,9 @@ flows through these modules:
 If an item fails, its shard saves the other results and then fails. So ``status`` shows the failure, and
 ``resume`` runs only that item again.
 
+``item_files``, ``opened_files``, ``listed_folders``, ``named_files`` and ``template_files`` find the data on
+which a result depends, so that a repeated map notices its changes.
+
 ``script`` is the job entry of ``tokenmill submit``. Like a map, it starts its command with ``shell_process``.
 ``stopping`` defines how a request to stop reaches functions, commands and scripts, and ``process_tree`` finds
 the processes of a script that must get it. ``launcher_hook`` keeps torchrun from killing workers while they

@@ -2,22 +2,29 @@
 
 ``api.mapping`` adds them to the map's surroundings. The search follows the function's literals, variables and
 bound arguments, and the user's functions and classes that these lead to. It ignores the rest of a script or
-module, whose file names are often those of outputs.
+module, whose file names are often those of outputs. The same search supplies ``path_templates`` with the
+source and the values from which the function computes further paths.
 """
 
+import ast
 import contextlib
 import dis
 import functools
+import inspect
 import itertools
+import linecache
 import os
 import pathlib
 import re
 import sys
 import types
-from collections.abc import Collection, Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+from tokenmill.base.imports import parse_nodes
 from tokenmill.mapping.item_files import is_system_file
+from tokenmill.mapping.path_templates import FunctionNode, list_templates
 
 _MAX_MEMBERS = 100
 """A larger container holds data, such as a vocabulary, and is not searched."""
@@ -37,6 +44,76 @@ def find_named_files(function: object, module_files: Collection[str]) -> list[st
     return sorted(filter(_may_be_input, names - search.outputs))
 
 
+def find_path_templates(function: object, module_files: Collection[str]) -> list[str]:
+    """Return the templates of the paths that a function and its helpers read, if they have source."""
+    search = _Search(module_files)
+    values = list(itertools.islice(search.walk(function), _MAX_VALUES))
+    bound_arguments = list(map(_read_bound_arguments, values))
+    return list_templates(
+        _parse_functions(search.functions),
+        variables=_group_texts([*map(_read_variables, search.functions), *bound_arguments]),
+        members=_group_texts(map(_read_members, values)),
+        bound_names={name for arguments in bound_arguments for name in arguments},
+    )
+
+
+def _parse_functions(functions: Iterable[types.FunctionType]) -> list[FunctionNode]:
+    """Return the syntax trees of functions. ``linecache`` also has the cells of a notebook."""
+    lines_by_file = defaultdict(set)
+    for function in functions:
+        lines_by_file[function.__code__.co_filename].add(function.__code__.co_firstlineno)
+    found = []
+    for file, lines in lines_by_file.items():
+        linecache.checkcache(file)
+        nodes = parse_nodes("".join(linecache.getlines(file)).encode(errors="replace"))
+        found += [
+            node for node in nodes if isinstance(node, FunctionNode) and _find_first_line(node) in lines
+        ]
+    return found
+
+
+def _find_first_line(function: FunctionNode) -> int:
+    decorators: list[ast.expr] = getattr(function, "decorator_list", [])
+    return decorators[0].lineno if decorators else function.lineno
+
+
+def _read_variables(function: types.FunctionType) -> dict[str, object]:
+    """Return the globals that a function uses and the contents of its closure, by name."""
+    names = {name for code in _walk_code(function.__code__) for name in code.co_names}
+    variables = {name: function.__globals__[name] for name in names if name in function.__globals__}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # an empty cell
+            variables[name] = cell.cell_contents
+    return variables
+
+
+def _read_bound_arguments(value: object) -> Mapping[str, object]:
+    """Return the arguments of a ``functools.partial`` by name, and nothing for another value."""
+    if type(value) is functools.partial:
+        with contextlib.suppress(TypeError, ValueError):  # a built-in function may have no signature
+            return inspect.signature(value.func).bind_partial(*value.args, **value.keywords).arguments
+    return {}
+
+
+def _read_members(value: object) -> Mapping[Any, object]:
+    """Return the entries of a small dictionary, or the attributes of a small object."""
+    members = value
+    if type(value) is not dict:
+        with contextlib.suppress(AttributeError, TypeError):
+            members = dict(object.__getattribute__(value, "__dict__"))
+    return members if type(members) is dict and len(members) <= _MAX_MEMBERS else {}
+
+
+def _group_texts(namespaces: Iterable[Mapping[Any, object]]) -> dict[str, list[str]]:
+    """Return the strings and paths that each name has in some namespace, alone or in a small container."""
+    texts = defaultdict(list)
+    for namespace in namespaces:
+        for name, value in namespace.items():
+            if type(name) is str:
+                texts[name] += map(str, filter(_is_path, [value, *_list_contents(value)]))
+    return dict(texts)
+
+
 def _may_be_input(path: str) -> bool:
     # A module counts as code, even if the function uses its ``__file__``.
     if path.endswith((".log", ".py")) or is_system_file(path):
@@ -49,10 +126,12 @@ class _Search:
 
     Attributes:
         outputs: the paths that the visited functions open for writing, as in ``open("out.txt", "a")``.
+        functions: the visited functions of the user.
     """
 
     def __init__(self, module_files: Collection[str]) -> None:
         self.outputs: set[str] = set()
+        self.functions: list[types.FunctionType] = []
         self._module_files = set(map(os.path.realpath, module_files))
         self._is_own_module = functools.cache(self._check_module)
 
@@ -97,6 +176,7 @@ class _Search:
         members: list[object] = [vars(function).get("__wrapped__")]
         if not self._is_own_module(str(function.__globals__.get("__name__"))):
             return members
+        self.functions.append(function)
         self.outputs.update(_list_outputs(function))
         members += [function.__code__, function.__defaults__, function.__kwdefaults__]
         for cell in function.__closure__ or ():

@@ -12,7 +12,7 @@ import os
 import re
 import types
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -21,12 +21,14 @@ from tokenmill.executors.frozen.archives import is_private
 from tokenmill.executors.frozen.packages import installed_versions
 from tokenmill.mapping.batches import FORMAT
 from tokenmill.mapping.command_context import NODE_VARIABLE
+from tokenmill.mapping.listed_folders import digest_matches
 from tokenmill.mapping.unwatched_data import DataDigests
 from tokenmill.run_folder.secrets import secret_values
-from tokenmill.storage.fingerprints import MAX_HASHED_BYTES
+from tokenmill.storage.fingerprints import MAX_HASHED_BYTES, has_few_files, list_folder
 from tokenmill.storage.names import PICKLES
 
 _READ_VARIABLE = re.compile(rb"""\b(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)""")
+_MAX_CHECKSUMS = 1000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,10 +41,15 @@ class Surroundings:
     """The checksum of each environment variable that the user's code names."""
     data_files: Mapping[str, str]
     """The checksum, or else the size and time, of each named data file and each module of a command."""
+    template_files: Mapping[str, str]
+    """The same for the files that the function's path templates name (see ``mapping.template_files``)."""
 
 
 def read_surroundings(
-    variables: Mapping[str, str], data_files: Sequence[str], named_files: Sequence[str]
+    variables: Mapping[str, str],
+    data_files: Sequence[str],
+    named_files: Sequence[str],
+    template_files: Collection[str],
 ) -> Surroundings:
     """Return the current surroundings, given the values that tasks get for the variables."""
     return Surroundings(
@@ -51,6 +58,7 @@ def read_surroundings(
         variables=checksum_variables(variables),
         data_files={path: _identify_file(path) for path in named_files}
         | {path: storage.sha256_of(path) for path in data_files},
+        template_files=_identify_template_files(template_files),
     )
 
 
@@ -61,10 +69,24 @@ def checksum_variables(variables: Mapping[str, str]) -> dict[str, int]:
     return {name: zlib.crc32(os.fsencode(value)) & 0xFFFF for name, value in public.items()}
 
 
-def _identify_file(path: str) -> str:
+def _identify_template_files(paths: Collection[str]) -> dict[str, str]:
+    """Identify files and small folders. The files get checksums only if they are few and small in total."""
+    may_hash = len(paths) <= _MAX_CHECKSUMS and sum(map(os.path.getsize, paths)) <= MAX_HASHED_BYTES
+    identities = {}
+    for path in paths:
+        if not os.path.isdir(path):
+            identities[path] = _identify_file(path, may_hash=may_hash)
+        elif has_few_files(path):
+            files = list_folder(path).statuses
+            stamps = (f"{name} {status.st_size} {status.st_mtime_ns}" for name, status in files.items())
+            identities[path] = digest_matches(sorted(stamps))
+    return identities
+
+
+def _identify_file(path: str, *, may_hash: bool = True) -> str:
     """Return a file's checksum, or its size and time if it is large or may hold a guessable password."""
     status = os.stat(path)
-    if status.st_size > MAX_HASHED_BYTES or is_private(status):
+    if not may_hash or status.st_size > MAX_HASHED_BYTES or is_private(status):
         return f"{status.st_size} {status.st_mtime_ns}"
     return storage.sha256_of(os.path.abspath(path))
 
@@ -154,7 +176,7 @@ class SurroundingsRecord:
         differences = dict(now.packages.items() - self.packages.items())
         calls = self.other_packages.get(job_digest, [{}]) if has_results else []
         self.other_packages[job_digest] = calls if differences in calls else [*calls, differences]
-        self.data_files = {**now.data_files, **self.data_files}
+        self.data_files = {**now.template_files, **now.data_files, **self.data_files}
 
     def save(self, run_url: str, function_digest: str) -> None:
         """Write the record to the run folder."""
