@@ -47,6 +47,24 @@ def test_personal_data_in_other_columns_is_replaced(given, wanted):
     assert shared == given
 
 
+@pytest.mark.parametrize(
+    ("label", "number"),
+    [
+        ("Phone-", "415-736-2996"),
+        ("phone=", "4157362996"),
+        ("fax_", "4157362996"),
+        ("Tel-", "(415) 736-2996"),
+        ("a=1&homePhone=", "415.736.2996"),
+    ],
+)
+def test_number_that_touches_its_label_is_replaced_only_by_version_5(label, number):
+    spared = "best-phone-7362996, phone_1712345678, hotel=4157362996"
+    text = f"{label}{number} or {spared}"
+    document = clean(Document("a", text, metadata={"note": label + number}))
+    assert (document.text, document.metadata) == (f"{label}PHONE or {spared}", {"note": f"{label}PHONE"})
+    assert number in clean(Document("a", text), version=4, phones=True).text
+
+
 def test_figures_dates_and_names_in_other_columns_stay():
     columns = {"views": 4157362996, "hash": 4539148803436467, "phone_sales": 12000000, "version": "48.1.0.7"}
     columns |= {"date": "2024-05-01T12:30:00Z", "isbn": "978-0-306-40615-7", "order_id": "415-736-2996"}

@@ -7,8 +7,9 @@ matter.
 
 The patterns here are version 1 of the rules, which the published recipes use. ``pii_rules``, ``pii_emails``,
 ``pii_numbers`` and ``pii_phones`` have version 4. Version 5, the default, applies these to the other columns,
-the id and the URL too (see ``pii_columns``), and reads other spellings of the at sign. A *cue* is a word near
-a number, such as "phone" or "card", that shows what the number is.
+the id and the URL too (see ``pii_columns``). It also reads other spellings of the at sign, and labels that
+touch their number, as ``phone=`` does. A *cue* is a word near a number, such as "phone" or "card", that shows
+what the number is.
 """
 
 import bisect
@@ -312,7 +313,9 @@ class Pii(Filter, takes_batches=True):
     def _find_phones(self, text: str) -> Iterator[_Span]:
         if self._phones is None:
             return (match.span() for match in _PHONE.finditer(text) if 7 <= _count_digits(match[0]) <= 15)
-        spans = self._phones.find(self._document, text, self._find_digit_runs(text))
+        runs = self._find_digit_runs(text)
+        searched = pii_keys.detach_labels(text, runs) if self._config.version >= 5 else text
+        spans = self._phones.find(self._document, searched, runs)
         # A placeholder from an earlier pass, together with a number next to it, may look like a longer
         # telephone number.
         placeholders = {*self._config.phone_replacements, *self._config.card_replacements}

@@ -10,9 +10,10 @@ few amounts have the form of a whole telephone number.
 
 import functools
 import re
+from collections.abc import Sequence
 
 from tokenmill.data.filters.pii_phones import mentions_telephone
-from tokenmill.data.filters.pii_rules import is_of_large_issuer, mentions_card, passes_luhn
+from tokenmill.data.filters.pii_rules import Span, is_of_large_issuer, mentions_card, passes_luhn
 
 _WORD_GAP = re.compile(r"[_.: -]+|(?<=[a-z])(?=[A-Z])")
 _SUFFIX = re.compile(
@@ -31,6 +32,14 @@ _CODE_KEY = re.compile(
     r"(?: (?:number|num|no|nr|code))?\Z",
     re.I,
 )
+_JOINED_LABEL = re.compile(
+    r"(?:(?:(?<![a-z])(?:tel|fax|mobile?)|phone|telefon)(?:_?(?:number|no))?(?P<equals>=)"
+    r"|(?<![a-z])(?:tel|(?:tele)?(?:phone|fon)|fax|mobile?)[-_])(?=\(?\Z)",
+    re.I,
+)
+"""Matches a label that touches the telephone number after it, as in ``phone=`` and ``Phone-``."""
+_MAX_LABEL_LENGTH = 20
+_GROUPED_PHONE = re.compile(r"(?=\d{1,5}\D)(?:\d\D{0,2}){9,}")
 
 
 @functools.lru_cache(maxsize=1024)
@@ -88,6 +97,30 @@ def follows_false_cue(text: str, start: int) -> bool:
         return False
     label, _ = frame_with_cue(match[1], "")
     return _has_cue(match[1]) and not _has_cue(label)
+
+
+def detach_labels(text: str, runs: Sequence[Span]) -> str:
+    """Return a text of the same length, with a plain label in place of each that touches a run of digits.
+
+    The rules would take such digits for a part of an identifier. After a hyphen or an underscore, they must
+    have the form of a whole telephone number, since the address of an article often ends in its id.
+
+    >>> detach_labels("phone=7362996 best-phone-7362996", [(6, 13), (25, 32)])
+    '  tel:7362996 best-phone-7362996'
+    """
+    pieces = []
+    copied_until = 0
+    for start, end in runs:
+        if not text.endswith(("=", "-", "_", "("), 0, start):
+            continue
+        label = _JOINED_LABEL.search(text, max(0, start - _MAX_LABEL_LENGTH), start)
+        if label is None:
+            continue
+        digits = text[start:end]
+        if label["equals"] or _WHOLE_PHONE.fullmatch(digits) or _GROUPED_PHONE.match(digits):
+            pieces += [text[copied_until : label.start()], "tel:".rjust(len(label[0]))]
+            copied_until = label.end()
+    return "".join([*pieces, text[copied_until:]])
 
 
 def _has_cue(text: str) -> bool:
