@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill.alignment.rows import RowEncoder
+from tokenmill.api.evaluation_options import BenchmarkOptions
 from tokenmill.cli import app
 from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError, InputError, JobError
@@ -271,11 +272,17 @@ def test_tool_call_scoring_changes_the_job_config_only_for_rows_with_calls(serve
     assert jobs["evaluate-a"]["config"].get("conversations") == expected
 
 
-def test_evaluation_started_with_other_defaults_is_not_recomputed(server, monkeypatch):
+def test_evaluation_started_with_other_defaults_and_flags_is_not_recomputed(server, monkeypatch):
+    build_section = BenchmarkOptions.section
+
+    def build_section_without_a_later_flag(options):
+        return {name: value for name, value in build_section(options).items() if name != "system"}
+
     write_calls()
     with monkeypatch.context() as earlier_commit:
         earlier_commit.setattr("tokenmill.recipes.job_defaults._NEW_JOB_DEFAULTS", ())
         earlier_commit.setattr("tokenmill.recipes.for_run._find_loaded_commit", lambda: "earlier")
+        earlier_commit.setattr(BenchmarkOptions, "section", build_section_without_a_later_flag)
         before = evaluate(server, "mine.jsonl")
     server.requests.clear()
     next(Path(before.run_dir).glob("jobs/*/served_model.json")).unlink()

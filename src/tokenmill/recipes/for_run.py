@@ -18,19 +18,19 @@ import hashlib
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 import tokenmill
 from tokenmill import storage
 from tokenmill.commit import find_commit
 from tokenmill.config import yaml_values
-from tokenmill.config.values import build
+from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError, InputChangedError, TokenmillError
 from tokenmill.executors.references.edits import with_recorded_edits
 from tokenmill.executors.references.finder import HOME
 from tokenmill.recipes import begun, kept_jobs
-from tokenmill.recipes.benchmarks_config import CLEAN_SCORES_JOB
+from tokenmill.recipes.benchmarks_config import CLEAN_SCORES_JOB, BenchmarksConfig
 from tokenmill.recipes.building import recipe_of_run
 from tokenmill.recipes.corpus.released_texts import find_released_texts, has_read_texts
 from tokenmill.recipes.given_inputs.prompt_column import keep_prepared_questions
@@ -119,7 +119,7 @@ def load_evaluation(
     run_url = storage.absolute(run_dir)
     choices = read_record(run_url).choices or RunChoices()
     digest = digest_defaults()
-    evaluation_digest = hashlib.sha256(ascii((values.mapping, overrides)).encode()).hexdigest()
+    evaluation_digest = _digest_evaluation(values, overrides)
     section = {**values.mapping["benchmarks"], **(additions or {})}
     loaded = recipe_of_values(replace(values, mapping={**values.mapping, "benchmarks": section}), overrides)
     recipe = loaded
@@ -132,6 +132,17 @@ def load_evaluation(
     defaults_digest = digest if recipe is loaded else ""
     choices = replace(choices, defaults_digest=defaults_digest, evaluation_digest=evaluation_digest)
     return replace(recipe, choices=choices)
+
+
+def _digest_evaluation(values: yaml_values.Values, overrides: Sequence[yaml_values.Override]) -> str:
+    """Return a digest of an evaluation's models and of its options that differ from their defaults.
+
+    A release that adds or reorders options thus leaves the digest as it is.
+    """
+    defaults = {option.name: plain(option.default) for option in fields(BenchmarksConfig)}
+    section = values.mapping["benchmarks"]
+    given = {name: section[name] for name in sorted(section) if section[name] != defaults.get(name)}
+    return hashlib.sha256(ascii(({**values.mapping, "benchmarks": given}, overrides)).encode()).hexdigest()
 
 
 def _with_recorded_analysis(recipe: Recipe, run_url: str) -> Recipe:
