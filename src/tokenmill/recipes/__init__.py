@@ -27,6 +27,7 @@ The passes that add or complete jobs::
 
     given_inputs/      resolves variables, Hub names and run folders in the inputs that the user typed
     benchmarks         expands the section ``benchmarks``, with ``benchmarks_config`` and ``preflight``
+    benchmark_models   finds the files of that section's models
     samplers           adds the vLLM servers of a reinforcement learning job
     job_defaults       writes the defaults that the config classes do not have
     divided_jobs       copies options among the jobs that make up a Bloom filter or a publication

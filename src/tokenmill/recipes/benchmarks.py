@@ -38,11 +38,8 @@ from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
 from tokenmill.evaluation.tasks.own_files import TaskKinds, check_task_files, sort_task_files
 from tokenmill.evaluation.tasks.suites import SUITES, Suite
 from tokenmill.evaluation.tasks.texts import PERPLEXITY
-from tokenmill.executors.references.finder import InputFinder
-from tokenmill.inference.resolving import resolve_model
-from tokenmill.inference.trained_prompt import read_model_defaults
-from tokenmill.models.import_memory import count_quantized_parameters
 from tokenmill.recipes import stored_answer_jobs
+from tokenmill.recipes.benchmark_models import list_recipe_files, read_model_facts
 from tokenmill.recipes.benchmarks_config import (
     CLEAN_SCORES_JOB,
     COMMAND,
@@ -53,16 +50,11 @@ from tokenmill.recipes.benchmarks_config import (
 )
 from tokenmill.recipes.clean_scores import build_clean_score_jobs
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
-from tokenmill.recipes.external_models import find_adapter_base, resolve_hub_names
 from tokenmill.recipes.flags.outline import read_mapping
-from tokenmill.recipes.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
-from tokenmill.run_folder.graph import source_of
+from tokenmill.recipes.preflight import ModelFacts, request_tokens, tokens_needed
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import JobKind
-from tokenmill.run_folder.ledger import input_files
-from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.tokens.chat.defaults import TOOLS_WARNING
-from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
 _ITEMS = "benchmark-items"
@@ -623,47 +615,9 @@ class Benchmarking:
         return {"memory_bytes": _MEMORY_BYTES + weights_bytes // 10**9 * 10**9, **self._options.resources}
 
     def _read_model_facts(self, name: str, model: BenchmarkedModel, inputs: Inputs) -> ModelFacts:
-        """Read a model's tokenizer, context length, size and trained prompt from its files."""
-        # Resolve the model's inputs to URLs, through a draft that holds only this model.
-        references = {"checkpoint": model.checkpoint, "tokenizer": model.tokenizer}
-        given_inputs = {
-            reference: value for reference in references.values() if (value := inputs.get(reference))
-        }
-        model_draft = RecipeDraft(jobs={name: {"inputs": references}}, inputs=given_inputs, place=self._place)
-        resolved_inputs = resolve_hub_names(model_draft).inputs
-        finder = InputFinder(True, self._place)
-        urls = {reference: finder.urls(reference, value) for reference, value in resolved_inputs.items()}
-        weights_input = model.checkpoint
-        is_tokenizer_in_checkpoint = urls.get(model.tokenizer) in (None, urls.get(weights_input))
-        tokenizer_input = "" if is_tokenizer_in_checkpoint else model.tokenizer
-        # For an adapter, the weights that count are those of its base model.
-        if base := find_adapter_base(urls.get(weights_input, ())):
-            weights_input = f"{model.checkpoint}-base"
-            urls[weights_input] = finder.urls(weights_input, base.model)
-            if is_tokenizer_in_checkpoint and base.tokenizer:
-                tokenizer_input = f"{model.checkpoint}-tokenizer"
-                urls[tokenizer_input] = finder.urls(tokenizer_input, base.tokenizer)
-        model_recipe = Recipe(name=name, inputs=urls, jobs=(), results=finder.results)
-        # If no other tokenizer was named, use the tokenizer in the adapter's own folder.
-        if (
-            base
-            and not tokenizer_input
-            and any(file.url.endswith(TOKENIZER_NAME) for file in _files(model_recipe, model.checkpoint))
-        ):
-            tokenizer_input = model.checkpoint
-        # Read the facts from the files.
-        facts = facts_of(
-            _files(model_recipe, weights_input), _files(model_recipe, tokenizer_input), name, self._tokenizers
-        )
-        if base:  # the prompt and the columns come from the adapter's training, not from the base model's
-            adapter = resolve_model(urls[model.checkpoint][0], is_dry_run=True)
-            facts = replace(facts, trained_prompt=read_model_defaults(adapter))
-        num_parameters = count_quantized_parameters(
-            [file.url for file in _files(model_recipe, weights_input)]
-        )
-        num_bytes = max(facts.num_bytes, 2 * num_parameters)  # as if it were stored in bfloat16
-        context = self._engine()["seq_len"] or facts.context_tokens
-        return replace(facts, context_tokens=context, num_bytes=num_bytes)
+        """Read a model's facts, with the context length that the section gives it."""
+        facts = read_model_facts(name, model, inputs, self._place, self._tokenizers)
+        return replace(facts, context_tokens=self._engine()["seq_len"] or facts.context_tokens)
 
     def _check_code_permission(self) -> None:
         """Raise ConfigError if a benchmark executes generated code and ``allow_code`` is not set."""
@@ -756,7 +710,8 @@ class Benchmarking:
         [job] = [job for job in recipe.jobs if job.name == f"evaluate-{job_name(name)}"]
         values = build(EvaluateConfig, job.config, job.name)
         items, shots, definitions = (
-            make_whole_files(_files(recipe, job.inputs.get(key, ""))) for key in ("items", "shots", "tasks")
+            make_whole_files(list_recipe_files(recipe, job.inputs.get(key, "")))
+            for key in ("items", "shots", "tasks")
         )
         manager = TaskManager(
             values.suite, values.formats, values.asks, definitions, shots, values.conversations
@@ -789,15 +744,6 @@ def _find_planned_columns(model: BenchmarkedModel, jobs: Jobs) -> Mapping[str, s
     training = jobs.get(model.checkpoint.partition(".")[0], {})
     examples = str(read_mapping(training, "inputs").get("examples", "")).partition(".")[0]
     return read_mapping(read_mapping(jobs.get(examples, {}), "config"), "columns")
-
-
-def _files(recipe: Recipe, name: str) -> list[InputFile]:
-    """Return the files of a recipe input.
-
-    The list is empty if the input is not given, or if ``name`` is the output of a job.
-    """
-    source = source_of(recipe, name) if name in recipe.inputs else None
-    return input_files(source, name) if source else []
 
 
 def _too_short(model: str, what: str, needed: int, context: int, fix: str) -> ConfigError:
