@@ -10,10 +10,9 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Iterable
-from pathlib import Path
 
 from tokenmill import storage
-from tokenmill.base.environment import variable
+from tokenmill.base.jit.folders import user_cache
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.files.places import read_run_id
@@ -69,5 +68,4 @@ def _locate_record(files: Iterable[str]) -> str:
             for start in range(0, num_bytes, max(_BLOCK_BYTES, num_bytes // _NUM_BLOCKS)):
                 file.seek(start)
                 digest.update(file.read(_BLOCK_BYTES))
-    cache = Path(variable("XDG_CACHE_HOME") or Path.home() / ".cache").absolute()
-    return str(cache / "tokenmill" / "exports" / f"{digest.hexdigest()}.json")
+    return str(user_cache() / "exports" / f"{digest.hexdigest()}.json")

@@ -24,11 +24,12 @@ from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job, find_writer, is_training, list_ancestors
 from tokenmill.run_folder.reading import folders_of, list_sibling_folders
+from tokenmill.storage.model_files import WEIGHT_SUFFIXES
 from tokenmill.training.samples.history import Stretch, read_stretches
 from tokenmill.training.samples.job_files import read_inputs
 
 _MODEL_INPUTS = ("checkpoint", "model", "adapter")
-_MODEL_FILES = (INDEX_NAME, ".safetensors", ".gguf", ".bin")
+_MODEL_FILES = (INDEX_NAME, *WEIGHT_SUFFIXES)
 _STEP = re.compile(r"(?:step|merged)-(\d+)/[^/]*$")
 _INITIAL = re.compile(r"/progress/initial/[^/]*$")
 
