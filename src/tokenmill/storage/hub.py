@@ -359,7 +359,7 @@ def find_current_commit(url: str) -> str:
 
 
 def _check_commit(place: HubPath, *, num_tries: int) -> None:
-    """Ask the Hub for a commit, with some quick tries. Raises as ``find_model`` does."""
+    """Ask the Hub for a commit, with up to ``num_tries`` quick tries. Raises the errors of ``find_model``."""
     try:
         _quick_lookup(lambda store: store._ask_commit(place))
     except NetworkError:

@@ -72,8 +72,8 @@ def _describe_changed_columns(counters: Mapping[str, float]) -> list[str]:
     if len(counts) > _MAX_NAMED:
         named.append(f"and {len(counts) - _MAX_NAMED:,} more")
     return [
-        f"Personal data was also replaced in these columns: {', '.join(named)}. To keep a column that holds "
-        "none: --pii.skip_columns '[NAME]'."
+        f"Personal data was also replaced in these columns: {', '.join(named)}. If a column holds no "
+        "personal data, keep it unchanged with --pii.skip_columns '[NAME]'."
     ]
 
 
