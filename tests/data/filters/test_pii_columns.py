@@ -34,6 +34,7 @@ def build_chat(question, answer):
         ({"reply": '{"home_phone": 4157362996}'}, {"reply": '{"home_phone": "PHONE"}'}),
         ({"phone": 4157362996.0, "card": 4539148803436467}, {"phone": "PHONE", "card": "CARD"}),
         ({"chosen": build_chat("Your phone?", "4157362996")}, {"chosen": build_chat("Your phone?", "PHONE")}),
+        ({"note": "card_4539148803436467"}, {"note": "card_CARD"}),
         ({"user_id": "ann@mail.org"}, {"user_id": make_pseudonym("ann@mail.org")}),
         (
             {"ref": "Call 415-736-2996", "card_ref": "4539148803436467"},

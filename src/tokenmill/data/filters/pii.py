@@ -308,18 +308,21 @@ class Pii(Filter, takes_batches=True):
         return pii_numbers.find_ibans(text, self._find_digit_runs(text))
 
     def _find_cards(self, text: str) -> Iterator[_Span]:
-        return pii_numbers.find_cards(text, self._find_digit_runs(text))
+        return pii_numbers.find_cards(self._detach_labels(text), self._find_digit_runs(text))
 
     def _find_phones(self, text: str) -> Iterator[_Span]:
         if self._phones is None:
             return (match.span() for match in _PHONE.finditer(text) if 7 <= _count_digits(match[0]) <= 15)
-        runs = self._find_digit_runs(text)
-        searched = pii_keys.detach_labels(text, runs) if self._config.version >= 5 else text
-        spans = self._phones.find(self._document, searched, runs)
+        spans = self._phones.find(self._document, self._detach_labels(text), self._find_digit_runs(text))
         # A placeholder from an earlier pass, together with a number next to it, may look like a longer
         # telephone number.
         placeholders = {*self._config.phone_replacements, *self._config.card_replacements}
         return (span for span in spans if placeholders.isdisjoint(text[slice(*span)].split()))
+
+    def _detach_labels(self, text: str) -> str:
+        if self._config.version < 5:
+            return text
+        return pii_keys.detach_labels(text, self._find_digit_runs(text))
 
     def _find_digit_runs(self, text: str) -> list[_Span]:
         """Return the runs of digits in a text, cached so that all number rules share one scan."""

@@ -34,10 +34,10 @@ _CODE_KEY = re.compile(
 )
 _JOINED_LABEL = re.compile(
     r"(?:(?:(?<![a-z])(?:tel|fax|mobile?)|phone|telefon)(?:_?(?:number|no))?(?P<equals>=)"
-    r"|(?<![a-z])(?:tel|(?:tele)?(?:phone|fon)|fax|mobile?)[-_])(?=\(?\Z)",
+    r"|(?<![a-z])(?:tel|(?:tele)?(?:phone|fon)|fax|mobile?|(?P<card>card))[-_])(?=\(?\Z)",
     re.I,
 )
-"""Matches a label that touches the telephone number after it, as in ``phone=`` and ``Phone-``."""
+"""Matches a label that touches the number after it, as in ``phone=``, ``Phone-`` and ``card_``."""
 _MAX_LABEL_LENGTH = 20
 _GROUPED_PHONE = re.compile(r"(?=\d{1,5}\D)(?:\d\D{0,2}){9,}")
 
@@ -102,8 +102,8 @@ def follows_false_cue(text: str, start: int) -> bool:
 def detach_labels(text: str, runs: Sequence[Span]) -> str:
     """Return a text of the same length, with a plain label in place of each that touches a run of digits.
 
-    The rules would take such digits for a part of an identifier. After a hyphen or an underscore, they must
-    have the form of a whole telephone number, since the address of an article often ends in its id.
+    The rules would take such digits for a part of an identifier. After a hyphen or an underscore, a telephone
+    number must be whole, since the address of an article often ends in its id.
 
     >>> detach_labels("phone=7362996 best-phone-7362996", [(6, 13), (25, 32)])
     '  tel:7362996 best-phone-7362996'
@@ -117,8 +117,10 @@ def detach_labels(text: str, runs: Sequence[Span]) -> str:
         if label is None:
             continue
         digits = text[start:end]
-        if label["equals"] or _WHOLE_PHONE.fullmatch(digits) or _GROUPED_PHONE.match(digits):
-            pieces += [text[copied_until : label.start()], "tel:".rjust(len(label[0]))]
+        is_whole_phone = _WHOLE_PHONE.fullmatch(digits) or _GROUPED_PHONE.match(digits)
+        if label["equals"] or label["card"] or is_whole_phone:
+            plain_label = "card:" if label["card"] else "tel:"
+            pieces += [text[copied_until : label.start()], plain_label.rjust(len(label[0]))]
             copied_until = label.end()
     return "".join([*pieces, text[copied_until:]])
 
