@@ -20,9 +20,9 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.conflicts import find_unlimited_memory, refuse_overruled_option
 from tokenmill.executors.sites.flags import MEMORY
 from tokenmill.executors.sites.site import Site
+from tokenmill.recipes.draft import read_mapping
 from tokenmill.recipes.flags.allocation import FILL_FLAG, wants_filling
 from tokenmill.recipes.flags.description import describe_flag_values
-from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.short_keys import preview_overrides
 from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, find_standard_name

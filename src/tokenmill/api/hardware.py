@@ -27,7 +27,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.references.named_files import is_path, load_hardware, named_files
 from tokenmill.executors.sites.gpus import find_hardware_name
 from tokenmill.executors.sites.site import Site
-from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.draft import read_mapping
 from tokenmill.recipes.flags.short_keys import preview_overrides
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import is_run

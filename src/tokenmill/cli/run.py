@@ -20,8 +20,8 @@ from tokenmill.cli.command import RecipeArgument, RunOption, SweepOption
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.config.yaml_values import load_yaml, parse_overrides
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.recipes.draft import read_mapping
 from tokenmill.recipes.flags.allocation import has_filled_ranks
-from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.run_folder.files.paths import is_run
 
 

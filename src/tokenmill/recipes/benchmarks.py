@@ -49,8 +49,7 @@ from tokenmill.recipes.benchmarks_config import (
     job_name,
 )
 from tokenmill.recipes.clean_scores import build_clean_score_jobs
-from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
-from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft, read_mapping
 from tokenmill.recipes.preflight import ModelFacts, request_tokens, tokens_needed
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import JobKind

@@ -22,7 +22,7 @@ from tokenmill import storage
 from tokenmill.config.custom import is_on_path
 from tokenmill.config.yaml_values import Override, Values
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.draft import JobValues, RecipeDraft
+from tokenmill.recipes.draft import JobValues, RecipeDraft, read_mapping
 from tokenmill.recipes.run_documents import find_document_keys
 from tokenmill.run_folder.jobs.ports import is_built_in
 
@@ -54,7 +54,7 @@ def connect_filter_job(draft: RecipeDraft) -> RecipeDraft:
     if job is None or "inputs" in job or draft.role_of(FILTER_JOB) != "pipeline":
         return draft
     draft = replace(draft, jobs={name: other for name, other in draft.jobs.items() if name != FILTER_JOB})
-    config = dict(_read_section(job, "config"))
+    config = dict(read_mapping(job, "config"))
     if not config.get("blocks"):
         return draft
 
@@ -71,13 +71,13 @@ def connect_filter_job(draft: RecipeDraft) -> RecipeDraft:
             draft = _prefer_first_rows(draft, readers)
         for name in readers:
             draft, options = _take_options(draft, name, "reader", keeps=("input",))
-            config["reader"] = {**options, **_read_section(config, "reader")}
+            config["reader"] = {**options, **read_mapping(config, "reader")}
     elif not readers:
         # The new job now writes the recipe's result, so it takes over options such as --output-format.
         draft, options = _take_options(draft, source.partition(".")[0], "writer", keeps=("port",))
-        config["writer"] = {**options, **_read_section(config, "writer")}
+        config["writer"] = {**options, **read_mapping(config, "writer")}
 
-    output = f"{FILTER_JOB}.{_read_section(config, 'writer').get('port', 'documents')}"
+    output = f"{FILTER_JOB}.{read_mapping(config, 'writer').get('port', 'documents')}"
     for name in readers:
         keys = [key for key, value in draft.inputs_of(name).items() if value == source]
         draft = draft.rewired(name, dict.fromkeys(keys, output))
@@ -97,7 +97,7 @@ def _follow_pipelines(draft: RecipeDraft, source: str) -> str:
             break
         if source not in _list_document_sources(draft, readers[0]):
             break
-        writer = _read_section(_read_section(draft.jobs[readers[0]], "config"), "writer")
+        writer = read_mapping(read_mapping(draft.jobs[readers[0]], "config"), "writer")
         source = f"{readers[0]}.{writer.get('port', 'documents')}"
     return source
 
@@ -113,18 +113,12 @@ def _list_document_sources(draft: RecipeDraft, job: str) -> list[str]:
     return [str(inputs[key]) for key in keys]
 
 
-def _read_section(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    """Return the mapping under a key. Any other value counts as empty, and is rejected later."""
-    value = parent.get(key)
-    return value if isinstance(value, Mapping) else {}
-
-
 def _take_options(
     draft: RecipeDraft, name: str, section: str, *, keeps: Sequence[str]
 ) -> tuple[RecipeDraft, dict[str, Any]]:
     """Remove the options of a job's ``reader`` or ``writer``, except those in ``keeps``, and return them."""
-    config = _read_section(draft.jobs[name], "config")
-    options = dict(_read_section(config, section))
+    config = read_mapping(draft.jobs[name], "config")
+    options = dict(read_mapping(config, section))
     if not options:
         return draft, {}
     remaining = {key: value for key, value in config.items() if key != section}
@@ -137,7 +131,7 @@ def _prefer_first_rows(draft: RecipeDraft, readers: Sequence[str]) -> RecipeDraf
     """Give ``priority: {first: true}`` to those of some jobs that sign documents and have no priority."""
     for name in readers:
         if draft.is_built_in_for(name, "minhash"):
-            config = {"priority": {"first": True}, **_read_section(draft.jobs[name], "config")}
+            config = {"priority": {"first": True}, **read_mapping(draft.jobs[name], "config")}
             draft = draft.with_job(name, {**draft.jobs[name], "config": config})
     return draft
 
@@ -210,7 +204,7 @@ def find_files_beside_recipe(draft: RecipeDraft) -> RecipeDraft:
 
 def list_filter_functions(job: JobValues) -> dict[int, str]:
     """Return the function's name for each block ``lambda`` of a job that has no folder, by its index."""
-    blocks = _read_section(job, "config").get("blocks")
+    blocks = read_mapping(job, "config").get("blocks")
     if not isinstance(blocks, list | tuple):
         return {}
     return {

@@ -138,3 +138,9 @@ def paths_of(value: str | Sequence[str] | None) -> tuple[str, ...]:
     (('a.jsonl',), ('a', 'b'), ())
     """
     return (value,) if isinstance(value, str) else tuple(value or ())
+
+
+def read_mapping(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
+    """Return the mapping under a key. Any other value counts as empty, and is left to the loader's checks."""
+    value = parent.get(key)
+    return value if isinstance(value, Mapping) else {}

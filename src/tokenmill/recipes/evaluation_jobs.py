@@ -30,9 +30,8 @@ from tokenmill.executors.references.adapter_names import is_adapter
 from tokenmill.executors.references.finder import InputFinder, is_bare_name
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
 from tokenmill.inference.trained_prompt import read_model_defaults
-from tokenmill.recipes.draft import RecipeDraft, paths_of
+from tokenmill.recipes.draft import RecipeDraft, paths_of, read_mapping
 from tokenmill.recipes.external_models import find_adapter_base, is_external
-from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.preflight import facts_of, tokens_needed
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.files.paths import parse_job_path

@@ -7,8 +7,7 @@ changing the job that prepares the examples.
 import logging
 from dataclasses import replace
 
-from tokenmill.recipes.draft import RecipeDraft
-from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.draft import RecipeDraft, read_mapping
 from tokenmill.recipes.overrides import find_job_overrides
 
 _log = logging.getLogger(__name__)

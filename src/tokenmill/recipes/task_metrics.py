@@ -14,8 +14,7 @@ from typing import Any
 from tokenmill.config.user_functions import locate_function, names_function
 from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.recipes.draft import RecipeDraft
-from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.draft import RecipeDraft, read_mapping
 from tokenmill.recipes.given_inputs.prompt_column import read_trained_columns
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Job, Recipe

@@ -14,7 +14,7 @@ from tokenmill.api.resuming.branches import find_training_to_take_back, has_same
 from tokenmill.api.saved_command import read_recipe_values
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.draft import read_mapping
 from tokenmill.recipes.flags.short_keys import expand_overrides, preview_overrides
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import Node, lay_out

@@ -17,7 +17,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import input_url
 from tokenmill.recipes.corpus import earlier
 from tokenmill.recipes.corpus.released_texts import KEPT_INPUT
-from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
+from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of, read_mapping
 from tokenmill.run_folder.files.paths import is_run, parse_output
 from tokenmill.run_folder.reading import folders_of
 
@@ -47,7 +47,7 @@ def add_duplicate_checks(draft: RecipeDraft) -> RecipeDraft:
     """
     found = filter(None, [_find_minhash_jobs(draft, name) for name in draft.jobs])
     for jobs in list(found):
-        if _read_section(draft, jobs.signing, "config").get("check", True):
+        if read_mapping(draft.jobs[jobs.signing], "config").get("check", True):
             draft = _add_check(_with_signature_defaults(draft, jobs), jobs)
     return draft
 
@@ -67,7 +67,7 @@ def _find_minhash_jobs(draft: RecipeDraft, filtering: str) -> _MinHashJobs | Non
         comparing = _find_parent(draft, clustering, "pairs")
         if not (signing and comparing and draft.is_built_in_for(signing, "minhash")):
             return None
-        index_input = str(_read_section(draft, comparing, "config").get("index"))
+        index_input = str(read_mapping(draft.jobs[comparing], "config").get("index"))
     index = str(draft.inputs_of(comparing).get(index_input, ""))
     return _MinHashJobs(
         signing=signing, comparing=comparing, clustering=clustering, filtering=filtering, index=index
@@ -76,15 +76,9 @@ def _find_minhash_jobs(draft: RecipeDraft, filtering: str) -> _MinHashJobs | Non
 
 def _find_parent(draft: RecipeDraft, job: str, option: str) -> str:
     """Return the job that writes the input which an option names, or "". The option's default is its name."""
-    key = str(_read_section(draft, job, "config").get(option, option))
+    key = str(read_mapping(draft.jobs[job], "config").get(option, option))
     parent = str(draft.inputs_of(job).get(key)).partition(".")[0]
     return parent if parent in draft.jobs else ""
-
-
-def _read_section(draft: RecipeDraft, job: str, section: str) -> Mapping[str, Any]:
-    """Return a section of a job. One that is not a mapping counts as empty, and is rejected later."""
-    values = draft.jobs[job].get(section)
-    return values if isinstance(values, Mapping) else {}
 
 
 def _with_options(draft: RecipeDraft, job: str, options: Mapping[str, Any]) -> RecipeDraft:
@@ -105,7 +99,7 @@ def _with_signature_defaults(draft: RecipeDraft, jobs: _MinHashJobs) -> RecipeDr
     if any(job.get("entry") == earlier.INDEX for job in draft.jobs.values()):
         return draft
     options: dict[str, Any] = {"exact_words": True}
-    if _read_section(draft, jobs.signing, "config").get("threshold"):
+    if read_mapping(draft.jobs[jobs.signing], "config").get("threshold"):
         options["false_positive_weight"] = _FALSE_POSITIVE_WEIGHT
     return _with_options(draft, jobs.signing, options)
 
@@ -113,7 +107,7 @@ def _with_signature_defaults(draft: RecipeDraft, jobs: _MinHashJobs) -> RecipeDr
 def _read_index_options(draft: RecipeDraft, source: str) -> Mapping[str, Any]:
     """Return the defaults that this pass gave to the job of another run whose signatures are the index."""
     parent = source.partition(".")[0]
-    config = _read_section(draft, parent, "config") if parent in draft.jobs else {}
+    config = read_mapping(draft.jobs[parent], "config") if parent in draft.jobs else {}
     paths = paths_of(draft.inputs.get(source))
     output = parse_output(paths[0]) if paths and draft.need_inputs else None
     if output and is_run(input_url(output.run_url)):
@@ -124,7 +118,7 @@ def _read_index_options(draft: RecipeDraft, source: str) -> Mapping[str, Any]:
 
 def _add_check(draft: RecipeDraft, jobs: _MinHashJobs) -> RecipeDraft:
     """Add the jobs of one check, and let the filter and any index read their result."""
-    options = _read_section(draft, jobs.signing, "config")
+    options = read_mapping(draft.jobs[jobs.signing], "config")
     config = build(SignaturesConfig, options, draft.place.at("jobs", jobs.signing, "config"))
     num_bands, rows_per_band = bands_and_rows(config) if jobs.index else (0, 0)
     prefix = jobs.filtering
@@ -161,7 +155,7 @@ def _add_check(draft: RecipeDraft, jobs: _MinHashJobs) -> RecipeDraft:
     indexing_jobs = [name for name, job in all_jobs.items() if job.get("entry") == earlier.INDEX]
     for name, option in [(jobs.filtering, "clusters"), *((name, "leaving") for name in indexing_jobs)]:
         if _find_parent(draft, name, option) == jobs.clustering:
-            written = _read_section(draft, name, "config")
+            written = read_mapping(draft.jobs[name], "config")
             draft = draft.rewired(name, {written.get(option, option): f"{prefix}_matches.matches"})
             draft = draft.with_job(name, {**draft.jobs[name], "config": {**written, "is_checked": True}})
     return draft
@@ -169,8 +163,8 @@ def _add_check(draft: RecipeDraft, jobs: _MinHashJobs) -> RecipeDraft:
 
 def _describe_ngrams_job(draft: RecipeDraft, jobs: _MinHashJobs) -> JobValues:
     """Return the job that reads the documents again, with the input and the reader of the signatures."""
-    options = _read_section(draft, jobs.signing, "config")
-    sharding = _read_section(draft, jobs.signing, "sharding")
+    options = read_mapping(draft.jobs[jobs.signing], "config")
+    sharding = read_mapping(draft.jobs[jobs.signing], "sharding")
     inputs = {key: source for key, source in draft.inputs_of(jobs.signing).items() if key != "index"}
     key = earlier.find_document_input(inputs, options, sharding.get("over", ""))
     config = {name: options[name] for name in (*_NGRAM_OPTIONS, "priority") if name in options}
@@ -182,7 +176,7 @@ def _describe_ngrams_job(draft: RecipeDraft, jobs: _MinHashJobs) -> JobValues:
     }
     if key in sharding.get("sample", ()):
         job["sharding"] = {"over": "documents", "sample": {"documents": sharding["sample"][key]}}
-    tolerance = _read_section(draft, jobs.signing, "tolerance")
+    tolerance = read_mapping(draft.jobs[jobs.signing], "tolerance")
     return {**job, "tolerance": tolerance} if tolerance else job
 
 
@@ -208,7 +202,7 @@ def _describe_earlier_jobs(draft: RecipeDraft, jobs: _MinHashJobs) -> dict[str, 
         }
     }
     if KEPT_INPUT in draft.inputs:
-        options = _read_section(draft, jobs.signing, "config")
+        options = read_mapping(draft.jobs[jobs.signing], "config")
         added[f"{jobs.filtering}_earlier_ngrams"] = {
             "entry": f"{_PACKAGE}.earlier.run_ngrams",
             "inputs": {"documents": KEPT_INPUT, "wanted": f"{links}.wanted"},

@@ -8,9 +8,8 @@ the boilerplate are kept (``data.contamination.search``). ``recipes.stages`` run
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
-from tokenmill.recipes.draft import JobValues, RecipeDraft
+from tokenmill.recipes.draft import JobValues, RecipeDraft, read_mapping
 
 COUNTS_SUFFIX = "_counts"
 _JOBS = "tokenmill.data.decontaminate_jobs"
@@ -24,7 +23,7 @@ def add_counting_jobs(draft: RecipeDraft) -> RecipeDraft:
         if not _needs_counts(draft, name) or counting_name in draft.jobs:
             jobs[name] = job
             continue
-        config = _read_config(job)
+        config = read_mapping(job, "config")
         inputs = draft.inputs_of(name)
         jobs[counting_name] = {
             **{key: job[key] for key in ("resources", "after") if key in job},
@@ -43,7 +42,7 @@ def add_counting_jobs(draft: RecipeDraft) -> RecipeDraft:
 def _needs_counts(draft: RecipeDraft, name: str) -> bool:
     """Return whether a job filters by an index of this recipe that scores items, and has no counts yet."""
     job = draft.jobs[name]
-    config = _read_config(job)
+    config = read_mapping(job, "config")
     if job.get("entry") != f"{_JOBS}.run_filter" or "counts" in config:
         return False
     block = config.get("block")
@@ -52,13 +51,7 @@ def _needs_counts(draft: RecipeDraft, name: str) -> bool:
     indexer = str(draft.inputs_of(name).get(config.get("index", "index"))).partition(".")[0]
     if indexer not in draft.jobs or draft.jobs[indexer].get("entry") != f"{_JOBS}.run_index":
         return False
-    index_config = _read_config(draft.jobs[indexer])
+    index_config = read_mapping(draft.jobs[indexer], "config")
     source = str(draft.inputs_of(indexer).get(index_config.get("items", "items")))
     has_items = source not in draft.inputs or bool(draft.inputs[source])
     return has_items and not index_config.get("ngram_words")
-
-
-def _read_config(job: JobValues) -> Mapping[str, Any]:
-    """Return a job's config. One that is not a mapping is rejected later, when the job is built."""
-    config = job.get("config")
-    return config if isinstance(config, Mapping) else {}

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill.executors.capabilities import AllocatedNode
-from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.draft import read_mapping
 from tokenmill.recipes.flags.standard import find_standard_name
 from tokenmill.recipes.flags.typed import TypedFlag
 

@@ -13,7 +13,8 @@ from typing import Any
 
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.flags.outline import RecipeOutline, read_mapping
+from tokenmill.recipes.draft import read_mapping
+from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.standard import STANDARD_OPTIONS
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.unused_overrides import count_short_warmup

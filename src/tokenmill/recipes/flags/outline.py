@@ -11,6 +11,7 @@ from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.draft import read_mapping
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
 from tokenmill.recipes.flags.key_listing import OptionKey, find_job_keys, find_keys
 from tokenmill.recipes.flags.standard import StandardOption
@@ -26,12 +27,6 @@ MODEL_INPUTS = ("model", "checkpoint", "checkpoints")
 Each recipe keeps the name it has, because the names and identities of its jobs depend on it.
 """
 _NON_DATA_INPUTS = (*MODEL_INPUTS, "tokenizer", "teacher", "adapter")
-
-
-def read_mapping(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    """Return the mapping under a key. Any other value counts as empty, and is left to the loader's checks."""
-    value = parent.get(key)
-    return value if isinstance(value, Mapping) else {}
 
 
 class RecipeOutline:

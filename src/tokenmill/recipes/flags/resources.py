@@ -15,8 +15,9 @@ from tokenmill.base.quantities import parse_duration, parse_size
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.executors.capabilities import AllocatedNode
+from tokenmill.recipes.draft import read_mapping
 from tokenmill.recipes.flags.allocation import FILL_FLAG, choose_filling_flags
-from tokenmill.recipes.flags.outline import RecipeOutline, read_mapping
+from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.standard import find_standard_name
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.run_folder.jobs.notice import parse_notice

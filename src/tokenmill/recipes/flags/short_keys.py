@@ -26,10 +26,11 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.custom_filter import add_filter_job
+from tokenmill.recipes.draft import read_mapping
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
 from tokenmill.recipes.flags.key_listing import OptionKey, find_job_keys, find_keys
 from tokenmill.recipes.flags.language_option import refuse_missing_language_option
-from tokenmill.recipes.flags.outline import MODEL_INPUTS, RecipeOutline, read_mapping
+from tokenmill.recipes.flags.outline import MODEL_INPUTS, RecipeOutline
 from tokenmill.recipes.flags.standard import (
     RESOURCE_OPTIONS,
     STANDARD_OPTIONS,

@@ -19,6 +19,7 @@ from tokenmill.config.typos import correct_typo
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.custom_filter import FILTER_BLOCKS
+from tokenmill.recipes.draft import read_mapping
 from tokenmill.recipes.flags.built_in import describe_built_in
 from tokenmill.recipes.flags.computed import (
     PER_DEVICE,
@@ -33,7 +34,7 @@ from tokenmill.recipes.flags.key_listing import OptionKey
 from tokenmill.recipes.flags.key_schema import Schema
 from tokenmill.recipes.flags.key_walking import list_members
 from tokenmill.recipes.flags.lists import describe_mixing, format_rewards, list_filter_blocks, split_paths
-from tokenmill.recipes.flags.outline import RecipeOutline, read_mapping
+from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.resources import (
     NodeFacts,
     describe_resized_gangs,

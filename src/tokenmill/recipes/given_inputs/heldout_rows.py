@@ -2,8 +2,7 @@
 
 import re
 
-from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.draft import RecipeDraft, paths_of, read_mapping
 
 _WHOLE_DATASET = re.compile(r"hf://datasets/[^/#]+/[^/#]+(#config=[^#]+)?")
 

@@ -12,8 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 from tokenmill import storage
 from tokenmill.errors import InputError, TokenmillError
 from tokenmill.executors.references.finder import input_url
-from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.draft import RecipeDraft, paths_of, read_mapping
 from tokenmill.recipes.run_documents import find_document_keys
 from tokenmill.run_folder.files.paths import find_run, is_job
 from tokenmill.run_folder.jobs.kinds import JobKind

@@ -14,8 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill.errors import TokenmillError
-from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.draft import RecipeDraft, paths_of, read_mapping
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
