@@ -4,6 +4,7 @@ import hashlib
 import json
 import random
 from collections import Counter
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -35,6 +36,11 @@ LICENCE = (
     "This file is given to you in the hope that it will be useful, but without any promise that it works, "
     "and you may copy it and pass it on as long as this notice stays at its top and names all authors."
 )
+NOTICE = (
+    "Copyright Ann Lee. You have permission to copy and change this software, and to distribute it to anyone "
+    "for any purpose. It comes as it is, and without any warranty."
+)
+STORY = LONG.partition(" How")[0] + " Each loaf costs 3 dollars, and the others go to the school."
 BAKER = "A baker sells {} rolls in the morning and {} rolls at noon. How many rolls does she sell?".format
 ROWS = [
     {"id": "long", "question": LONG, "answer": SOLUTION},
@@ -96,6 +102,28 @@ def test_text_holds_exactly_the_expected_items(index, text, expected):
     assert find_ids(index, text) == expected
 
 
+MINIMUM = (
+    "Let x, y and z be positive real numbers such that {}. Find the smallest value of x^4 + 4y^2 + 4z^4."
+).format
+RATIO = (
+    "first = next((el for el in row if el % 2 == 0), -1); last = max(row); return round(first {} last, 2)"
+).format
+
+
+@pytest.mark.parametrize(
+    ("row", "copy", "other"),
+    [
+        ({"question": MINIMUM("xyz = 2")}, MINIMUM("xyz = 7"), MINIMUM("x + y + z + 2xy + 3yz = 6")),
+        ({"question": "Divide them.", "answer": RATIO("/")}, RATIO("/").replace("2)", "3)"), RATIO("*")),
+    ],
+    ids=["longer-formula", "other-operator"],
+)
+def test_other_numbers_make_a_copy_and_another_formula_does_not(row, copy, other):
+    index = index_rows([row])
+    assert find_ids(index, copy) == ["row 1"]
+    assert find_ids(index, other) == []
+
+
 def test_only_an_item_that_is_too_short_cannot_be_found(index):
     assert [index.items[number].id for number in index.unfindable] == ["tiny"]
 
@@ -113,12 +141,62 @@ def test_instruction_that_items_share_or_that_is_allowed_is_no_match():
     assert find_ids(index_rows(rows), rows[1]["question"]) == ["last"]
 
 
+def find_ids_of_frequent_text(index, text):
+    counts = Counter()
+    count_covered_words(index, text, counts)
+    return find_ids(discount_shared_words(index, dict.fromkeys(counts, 1000)), text)
+
+
 def test_item_is_still_found_if_many_documents_copy_it_with_other_numbers(index):
     texts = [LONG.replace("12", str(number)).replace("Mira", "Ann") for number in range(100, 200)]
     counts = Counter()
     for text in texts:
         count_covered_words(index, text, counts)
     assert find_ids(discount_shared_words(index, counts), texts[0]) == ["long"]
+
+
+@pytest.mark.parametrize(
+    ("question", "copy"),
+    [
+        (f"{STORY} How much does she earn in total?", STORY),
+        (f"{STORY} How much does she earn in total?", f"{STORY} Work out her income."),
+        (f"{STORY} Write down the loaves that Jonas buys.", STORY),
+        (
+            f"Write a poem on this story. {STORY} Never use any commas at all.",
+            f"Write a poem on this story. {STORY}",
+        ),
+        (f"{STORY} {SHORT}", f"{STORY.replace('and carries them across the old bridge', '')} {SHORT}"),
+        (f"{NOTICE}\n{LONG} Round it to whole dozens.", f"{NOTICE}\n{LONG}"),
+        (f'def count_loaves(days):\n    """{STORY}"""', STORY),
+    ],
+    ids=["cut", "reworded", "same-subject", "constraint", "gap", "below-licence", "docstring"],
+)
+def test_shortened_copy_is_found_however_many_documents_hold_it(question, copy):
+    assert find_ids_of_frequent_text(index_rows([{"id": "leak", "question": question}]), copy) == ["leak"]
+
+
+@pytest.mark.parametrize(
+    ("row", "quotation"),
+    [
+        ({"question": f"{LICENCE} Write a function that sorts the tides."}, LICENCE),
+        ({"question": f'Wer schrieb "{LICENCE}"?'}, LICENCE),
+        ({"question": f"Put into French:\n{LICENCE}"}, LICENCE),
+        ({"question": f"{LICENCE} Does this notice let me copy the file?"}, LICENCE),
+        ({"question": f"{NOTICE} May I sell copies?"}, NOTICE.replace("Ann Lee", "The Tide Project")),
+        ({"question": "Which header do our files need?", "answer": NOTICE}, NOTICE),
+    ],
+    ids=["other-task", "marks", "colon", "named", "legal", "answer"],
+)
+def test_frequent_quotation_is_no_match_without_the_rest_of_its_item(row, quotation):
+    index = index_rows([{"id": "quoting", **row}])
+    assert find_ids(index, quotation) == ["quoting"]
+    assert find_ids_of_frequent_text(index, quotation) == []
+    assert find_ids_of_frequent_text(index, " ".join(row.values())) == ["quoting"]
+
+
+def test_text_after_a_short_instruction_of_many_items_is_no_quotation():
+    rows = [{"question": f'Translate: "{text}"'} for text in (STORY, *"abcdefgh")]
+    assert find_ids_of_frequent_text(index_rows(rows), STORY) == ["row 1"]
 
 
 @pytest.mark.parametrize(
@@ -130,9 +208,7 @@ def test_question_that_leaks_often_without_its_instruction_is_no_boilerplate(cop
     instruction = "Think about it step by step, and put the result into a box."
     rows = [{"prompt": f"{BAKER(number, 3)} {instruction}"} for number in range(100)]
     index = index_rows([*rows, {"id": "long", "prompt": f"{LONG} {instruction}"}])
-    counts = Counter()
-    count_covered_words(index, copy, counts)
-    assert find_ids(discount_shared_words(index, dict.fromkeys(counts, 1000)), copy) == ["long"]
+    assert find_ids_of_frequent_text(index, copy) == ["long"]
 
 
 @pytest.mark.parametrize(
@@ -190,11 +266,22 @@ def test_index_file_matches_golden_bytes_and_damage_is_detected(tmp_path):
             file, build_index([SearchedItem(task="t", id="1", question=SHORT, answers=("The liver",))])
         )
     data = path.read_bytes()
-    assert hashlib.sha256(data).hexdigest()[:16] == "b8eee72de52ea4bd"
+    assert hashlib.sha256(data).hexdigest()[:16] == "87f484ea2f2dc6ea"
     assert find_ids(read_index(str(path)), f"{SHORT} The liver") == ["1"]
     path.write_bytes(data[:130] + b"x" + data[131:])
     with pytest.raises(FormatError, match="damaged"):
         read_index(str(path))
+
+
+def test_index_file_of_version_1_opens(tmp_path):
+    index = build_index([SearchedItem(task="t", id="1", question=SHORT, answers=("The liver",))])
+    path = tmp_path / "items.ngrams"
+    with path.open("wb") as file:
+        write_index(file, replace(index, stored_texts=index.stored_texts[:0]))
+    data = path.read_bytes()
+    path.write_bytes(data[:8] + b"\1" + data[9:])
+    assert hashlib.sha256(path.read_bytes()).hexdigest()[:16] == "b8eee72de52ea4bd"
+    assert find_ids_of_frequent_text(read_index(str(path)), f"{SHORT} The liver") == ["1"]
 
 
 def test_block_masks_a_question_and_its_answer_and_names_the_item(index, tmp_path):
@@ -282,5 +369,4 @@ jobs:
     assert [document.text for document in tokenmill.read_documents(tmp_path / "run")] == texts
     report = json.loads((tmp_path / "run/report.json").read_text())
     assert report["jobs"][1]["num_shards"] > 4
-    assert json.dumps(report["jobs"][2]).count("exam/row 1 (30 documents)") == 1
     assert [table["rows"] for table in results_of(report) if table["job"] == "items"] == [[["exam", 2, 1]]]

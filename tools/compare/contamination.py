@@ -4,9 +4,24 @@
     python -m tools.compare.contamination --benchmarks FOLDER  # also those of `BENCHMARKS` in the folder
 
 Each benchmark has an index of its own, built from its file without any option. A planted item counts as found
-if its document is dropped. Where a benchmark has no training set, each second row is left out of a second
-index, and stands for one. datatrove runs with its default 12-grams, and with `find_query_ngrams`, without
-which it does not look for questions. The thresholds were chosen on GSM8K, TruthfulQA and MATH-500.
+if its document is dropped. The other problems are those of the training set, except any that have the very
+question of a test item. Each second row of the test set is also left out of a second index, and these rows
+stand for the training set where there is none. datatrove runs with its default 12-grams, and with
+`find_query_ngrams`, without which it does not look for questions. The thresholds were chosen on GSM8K,
+TruthfulQA and MATH-500.
+
+The folder takes these files from GitHub:
+
+    gsm8k.jsonl, gsm8k_train.jsonl   openai/grade-school-math: test.jsonl, train.jsonl
+    TruthfulQA.csv                   sylinrl/TruthfulQA
+    HumanEval.jsonl.gz               openai/human-eval
+    mbpp.jsonl                       google-research/google-research
+    mt_bench.jsonl                   lm-sys/FastChat: mt_bench/question.jsonl
+    mgsm_zh.tsv, mgsm_th.tsv         google-research/url-nlp
+    SVAMP.json, svamp_train.csv      arkilpatel/SVAMP: SVAMP.json, data/mawps-asdiv-a_svamp/train.csv
+    math_train.jsonl                 sangsq/RL-power-sampling: data/math/train.jsonl, a copy of MATH's
+    NAME_train.json                  AGI-Edgerunners/LLM-Adapters: dataset/NAME/train.json, for ARC-Easy,
+                                     ARC-Challenge, hellaswag, openbookqa, piqa, social_i_qa and winogrande
 """
 
 import csv
@@ -18,7 +33,7 @@ import re
 import sys
 import textwrap
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -33,7 +48,7 @@ from tokenmill.data.contamination.search import count_covered_words, discount_sh
 
 Record = dict[str, Any]
 Judge = Callable[[Sequence[str]], list[bool]]
-"""A function that tells for each document of a corpus whether it is dropped."""
+"""A function that returns for each document of a corpus whether it is dropped."""
 
 NUM_REAL_DOCUMENTS = 20_000
 PAGE_CHARACTERS = 1_500
@@ -45,7 +60,8 @@ LIMITS: dict[str, dict[str, Any]] = {
     "25 words, with other numbers": {"at_least": 90},
     "25 words, with other names and numbers": {"at_least": 90},
     "answer of 20 words, alone": {"at_least": 90},
-    "other problems": {"at_most": 1},
+    "training set": {"at_most": 1},
+    "other half of the test set": {"at_most": 1},
     "real documents": {"at_most": 0.1},
 }
 """The share of each kind of document that may or must be dropped, in percent."""
@@ -61,6 +77,10 @@ class Benchmark:
     question: Callable[[Record], str]
     answer: Callable[[Record], str]
     training_file: str = ""
+    training_problem: Callable[[Record], tuple[str, str]] | None = None
+    """Returns the question and the answer of a training row, if its columns differ from a test row's."""
+    is_test: Callable[[Record], bool] = lambda _: True
+    """For a file that holds the training set too."""
     characters_per_word: float = 0
     """For a script without spaces."""
 
@@ -75,37 +95,110 @@ def labelled_choice(row: Record) -> str:
     return str(row["choices"]["text"][row["choices"]["label"].index(row["answerKey"])])
 
 
+def parse_prompt(row: Record) -> tuple[str, str]:
+    """Return the question and the right choice of a row of LLM-Adapters, which has both in one prompt."""
+    prompt = row["instruction"].partition(": ")[2].rpartition("Answer format:")[0]
+    question, *choices = re.split(r"\s(?:Answer|Solution|Option|Ending)\d: ", prompt)
+    return question.strip(), choices[int(row["answer"][-1]) - 1].strip()
+
+
+def parse_hellaswag_prompt(row: Record) -> tuple[str, str]:
+    """Return the context without the name of its activity, and the right ending."""
+    question, answer = parse_prompt(row)
+    return question.partition(": ")[2], answer
+
+
+def fill_numbers(row: Record) -> tuple[str, str]:
+    """Return the question and the answer of a row of SVAMP's training set, which lists the numbers apart."""
+    numbers = [number.removesuffix(".0") for number in row["Numbers"].split()]
+    question = re.sub(r"number(\d+)", lambda slot: numbers[int(slot[1])], row["Question"])
+    return question, row["Answer"].removesuffix(".0")
+
+
 BENCHMARKS = {
-    # In the folder of --benchmarks, from openai/grade-school-math, sylinrl/TruthfulQA, openai/human-eval,
-    # lm-sys/FastChat and google-research/url-nlp on GitHub.
+    # In the folder of --benchmarks.
     "gsm8k": Benchmark("gsm8k.jsonl", fill("{question}"), fill("{answer}"), "gsm8k_train.jsonl"),
     "truthfulqa": Benchmark("TruthfulQA.csv", fill("{Question}"), fill("{Best Answer}")),
     "humaneval": Benchmark("HumanEval.jsonl.gz", fill("{prompt}"), fill("{canonical_solution}")),
     "mt-bench": Benchmark("mt_bench.jsonl", fill("{turns[0]}"), lambda row: row.get("reference", [""])[0]),
     "mgsm-zh": Benchmark("mgsm_zh.tsv", fill("{question}"), fill("{answer}"), characters_per_word=1.6),
     "mgsm-th": Benchmark("mgsm_th.tsv", fill("{question}"), fill("{answer}"), characters_per_word=4.2),
-    # In the test data.
-    "math500": Benchmark("math500.jsonl.gz", fill("{problem}"), fill("{solution}")),
+    "mbpp": Benchmark(
+        "mbpp.jsonl",
+        fill("{text}"),
+        fill("{code}"),
+        "mbpp.jsonl",
+        is_test=lambda row: 11 <= row["task_id"] <= 510,
+    ),
+    "svamp": Benchmark(
+        "SVAMP.json", fill("{Body} {Question}"), fill("{Answer:g}"), "svamp_train.csv", fill_numbers
+    ),
+    # In the test data. All training sets but MMLU's are in the folder of --benchmarks.
+    "math500": Benchmark("math500.jsonl.gz", fill("{problem}"), fill("{solution}"), "math_train.jsonl"),
     "mmlu": Benchmark(
         "suite/mmlu.validation.jsonl.gz",
         fill("{question}"),
         lambda row: row["choices"][row["answer"]],
         "suite/mmlu.dev.jsonl.gz",
     ),
-    "arc": Benchmark("suite/arc_easy.validation.jsonl.gz", fill("{question}"), labelled_choice),
+    "arc": Benchmark(
+        "suite/arc_easy.validation.jsonl.gz",
+        fill("{question}"),
+        labelled_choice,
+        "ARC-Easy_train.json",
+        parse_prompt,
+    ),
+    "arc-challenge": Benchmark(
+        "suite/arc_challenge.validation.jsonl.gz",
+        fill("{question}"),
+        labelled_choice,
+        "ARC-Challenge_train.json",
+        parse_prompt,
+    ),
+    "openbookqa": Benchmark(
+        "suite/openbookqa.validation.jsonl.gz",
+        fill("{question_stem}"),
+        labelled_choice,
+        "openbookqa_train.json",
+        parse_prompt,
+    ),
     "piqa": Benchmark(
-        "suite/piqa.validation.jsonl.gz", fill("{goal}"), lambda row: row[f"sol{int(row['label']) + 1}"]
+        "suite/piqa.validation.jsonl.gz",
+        fill("{goal}"),
+        lambda row: row[f"sol{int(row['label']) + 1}"],
+        "piqa_train.json",
+        parse_prompt,
+    ),
+    "siqa": Benchmark(
+        "suite/siqa.validation.jsonl.gz",
+        fill("{context} {question}"),
+        lambda row: row["answer" + "ABC"[int(row["label"]) - 1]],
+        "social_i_qa_train.json",
+        parse_prompt,
+    ),
+    "winogrande": Benchmark(
+        "suite/winogrande.validation.jsonl.gz",
+        fill("{sentence}"),
+        lambda row: row[f"option{row['answer']}"],
+        "winogrande_train.json",
+        parse_prompt,
     ),
     "hellaswag": Benchmark(
-        "suite/hellaswag.validation.jsonl.gz", fill("{ctx}"), lambda row: row["endings"][int(row["label"])]
+        "suite/hellaswag.validation.jsonl.gz",
+        fill("{ctx}"),
+        lambda row: row["endings"][int(row["label"])],
+        "hellaswag_train.json",
+        parse_hellaswag_prompt,
     ),
     "ifeval": Benchmark("ifeval.jsonl.gz", fill("{prompt}"), fill("")),
 }
 
 
 def read_rows(path: Path) -> list[Record]:
-    """Return the rows of a file of JSON lines, a CSV file, or a TSV file of questions and answers."""
+    """Return the rows of a file of JSON, JSON lines or CSV, or of a TSV file of questions and answers."""
     data = path.read_bytes()
+    if path.suffix == ".json":
+        return list(json.loads(data))
     lines = (gzip.decompress(data) if path.suffix == ".gz" else data).decode("utf-8-sig").split("\n")
     if path.suffix == ".tsv":
         return list(csv.DictReader(lines, ["question", "answer"], delimiter="\t", quoting=csv.QUOTE_NONE))
@@ -201,11 +294,41 @@ def split_rows(rows: Sequence[Record]) -> tuple[list[Record], list[Record]]:
     ]
 
 
+def find_file(name: str, folders: Sequence[Path]) -> Path | None:
+    """Return the file of this name in the first folder that has one."""
+    return next((folder / name for folder in folders if (folder / name).is_file()), None)
+
+
+def list_other_problems(benchmark: Benchmark, rows: Sequence[Record], others: Sequence[Record]) -> list[str]:
+    """Return the texts of the rows ``others``, without those that have the question of one of ``rows``."""
+    problems = [(benchmark.question(row), benchmark.answer(row)) for row in others]
+    return join_problems(problems, set(map(benchmark.question, rows)))
+
+
+def read_training_set(benchmark: Benchmark, rows: Sequence[Record], path: Path) -> list[str]:
+    """Return the texts of the training problems, without those that have the question of one of ``rows``."""
+    training_rows = read_rows(path)
+    if benchmark.training_problem is None:
+        return list_other_problems(benchmark, rows, training_rows)
+    return join_problems(map(benchmark.training_problem, training_rows), set(map(benchmark.question, rows)))
+
+
+def join_problems(problems: Iterable[tuple[str, str]], test_questions: set[str]) -> list[str]:
+    """Return a text for each question and answer, unless the question is a test question."""
+    return [f"{question}\n{answer}" for question, answer in problems if question not in test_questions]
+
+
 def measure(
-    build: Callable[[Sequence[Record], Benchmark], Judge], benchmark: Benchmark, folder: Path, real: list[str]
+    build: Callable[[Sequence[Record], Benchmark], Judge],
+    benchmark: Benchmark,
+    folders: Sequence[Path],
+    real: list[str],
 ) -> dict[str, list[bool]]:
-    """Return whether each document was dropped, by the kind of the document."""
-    rows = read_rows(folder / benchmark.file)
+    """Return whether each document was dropped, by the kind of the document. It is empty without the file."""
+    path = find_file(benchmark.file, folders)
+    if path is None:
+        return {}
+    rows = list(filter(benchmark.is_test, read_rows(path)))
     chance = random.Random(0)
     english = [text for text in real if text.isascii() and " the " in text]
     corpus = [("real documents", text) for text in real]
@@ -219,26 +342,26 @@ def measure(
     for (kind, _), is_dropped in zip(corpus, judge([text for _, text in corpus]), strict=True):
         dropped[kind].append(is_dropped)
 
-    if benchmark.training_file:
-        training_rows = read_rows(folder / benchmark.training_file)
-    else:
-        rows, training_rows = split_rows(rows)
-        judge = build(rows, benchmark)
-    test_questions = set(map(benchmark.question, rows))
-    others = [row for row in training_rows if benchmark.question(row) not in test_questions]
-    dropped["other problems"] = judge(
-        [f"{benchmark.question(row)}\n{benchmark.answer(row)}" for row in others]
+    if training_path := find_file(benchmark.training_file, folders):
+        dropped["training set"] = judge(read_training_set(benchmark, rows, training_path))
+    half, other_half = split_rows(rows)
+    dropped["other half of the test set"] = build(half, benchmark)(
+        list_other_problems(benchmark, half, other_half)
     )
     return dropped
 
 
-def compare(name: str, folder: Path, real: list[str], *, num_peer_documents: int) -> Iterator[Row]:
+def compare(name: str, folders: Sequence[Path], real: list[str], *, num_peer_documents: int) -> Iterator[Row]:
     """Yield a row for each kind of document of a benchmark."""
-    ours = measure(build_ours, BENCHMARKS[name], folder, real)
+    ours = measure(build_ours, BENCHMARKS[name], folders, real)
     peer = (
-        measure(build_peer, BENCHMARKS[name], folder, real[:num_peer_documents]) if num_peer_documents else {}
+        measure(build_peer, BENCHMARKS[name], folders, real[:num_peer_documents])
+        if num_peer_documents
+        else {}
     )
-    for kind, limit in LIMITS.items():
+    # Half of the test set has a limit only where it stands for the training set.
+    limits = {**LIMITS, "other half of the test set": {}} if "training set" in ours else LIMITS
+    for kind, limit in limits.items():
         if dropped := ours.get(kind):
             peer_share = round(100 * sum(peer[kind]) / len(peer[kind]), 2) if peer else None
             share = 100 * sum(dropped) / len(dropped)
@@ -261,11 +384,9 @@ def main() -> int:
     options = parser.parse_args()
     real = read_real_documents(shared_data())
     rows: list[Row] = []
-    for name, folder in itertools.product(
-        options.only, filter(None, [shared_data() / "eval", options.benchmarks])
-    ):
-        if (folder / BENCHMARKS[name].file).exists():
-            rows += compare(name, folder, real, num_peer_documents=options.peer_documents)
+    folders = list(filter(None, [shared_data() / "eval", options.benchmarks]))
+    for name in options.only:
+        rows += compare(name, folders, real, num_peer_documents=options.peer_documents)
     return report("contamination", rows, table=True)
 
 

@@ -32,14 +32,13 @@ from tokenmill.data.contamination.index import (
     MAX_ITEMS,
     SHOWN_CHARACTERS,
     IndexedItem,
-    ItemIndex,
     build_index,
     read_index,
     write_index,
 )
 from tokenmill.data.contamination.items import SearchedItem, item_of, name_row
 from tokenmill.data.contamination.ngrams import assign_owners, hash_ngrams, write_ngram_index
-from tokenmill.data.contamination.search import count_boilerplate, count_covered_words
+from tokenmill.data.contamination.search import count_covered_words
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
 from tokenmill.data.document import ByteSink
 from tokenmill.data.formats.lines import text_lines
@@ -58,7 +57,6 @@ from tokenmill.run_folder.listing.file_columns import load_columns, without_text
 # A placeholder in a text template, such as {question} or {choices.text}.
 _FIELD = re.compile(r"\{([\w.]+)\}")
 _COUNTS_VERSION = 1
-_MAX_NAMED_ITEMS = 5
 _MAX_COUNTING_SHARDS = 1000
 """Each task of the filter reads the counts of every shard."""
 
@@ -75,7 +73,7 @@ class TaskConfig:
     """Templates for the texts to index, such as "{question} {choices.text}".
 
     A field that holds a list gives one text for each of its strings. If there are no templates, the names of
-    the fields tell the question from its answers.
+    the fields show which is the question and which are its answers.
     """
     language: str = ""
     """With ``ngram_words``, the language code that selects the items' word splitter; empty: English."""
@@ -361,24 +359,6 @@ def _find_index(task: Task, name: str) -> str:
     return pieces[0].url
 
 
-def _warn_of_boilerplate(task: Task, index: ItemIndex, word_counts: Counter[int]) -> None:
-    """Name the items with discounted text, since a shortened copy that is frequent looks like boilerplate."""
-    num_documents = count_boilerplate(index, word_counts)
-    if not num_documents:
-        return
-    named = [
-        f"{index.items[item].name} ({count:,} documents)"
-        for item, count in num_documents.most_common(_MAX_NAMED_ITEMS)
-    ]
-    if len(num_documents) > len(named):
-        named.append(f"and {len(num_documents) - len(named):,} more")
-    task.warn(
-        f"Many documents hold the same piece of these items without the rest: {', '.join(named)}. Such a "
-        "piece counts as boilerplate, like a licence, and no document is dropped for it alone. If it is a "
-        "leak, add the piece to the evaluation set as an item of its own."
-    )
-
-
 @role("decontamination")
 @ports(
     lambda config: Ports(
@@ -402,8 +382,6 @@ def run_filter(config: DecontaminateJobConfig, task: Task) -> None:
     word_counts = _sum_counts(tuple(task.inputs(config.counts))) if config.counts else None
     block = Decontaminate(replace(config.block, index_path=index_path), word_counts)
     run_blocks(task, [block], reader=config.reader, writer=config.writer)
-    if word_counts:
-        _warn_of_boilerplate(task, read_index(index_path), word_counts)
     prefix = "documents_with/"
     rows = [
         (key.removeprefix(prefix), count)

@@ -5,6 +5,7 @@
                                                                           ▼
     text ──words──> words ──lookup──> seeds ──alignment──────────────> search ──> the items in the text
 
+``quotations`` distinguishes a licence that an item quotes from a frequent leak of the item.
 ``ngrams`` has the simpler rule of published recipes, under which any one shared n-gram is a match.
 
 >>> from tokenmill.data.contamination.index import build_index

@@ -2,23 +2,28 @@
 
 A *seed* is an n-gram of a part, by which the search finds the places where a document may hold that part.
 
-An index file, version 1, little endian:
+An index file, version 2, little endian:
 
-    0    magic       8 bytes   TMITEMS and a zero
-    8    version     uint32    1
-    12   zeros       4 bytes
-    16   lengths     8 · uint64: the bytes of each section
-    80   checksum    32 bytes  SHA-256 of all that follows the header
-    112  zeros       16 bytes
-    128  sections    the arrays of ``ItemIndex`` in the order of ``_ARRAY_TYPES``;
-                     then JSON: [[task, id, start of the text], ...]
+    0    magic         8 bytes   TMITEMS and a zero
+    8    version       uint32    2
+    12   zeros         4 bytes
+    16   lengths       8 · uint64: the bytes of each section
+    80   checksum      32 bytes  SHA-256 of all that follows the header
+    112  texts_bytes   uint64
+    120  zeros         8 bytes
+    128  sections      the arrays of ``ItemIndex`` in the order of ``_ARRAY_TYPES``;
+                       then JSON: [[task, id, start of the text], ...]
+    …    texts         JSON: [the text of each part, ...]
+
+Version 1 has no texts, and ``texts_bytes`` is 0.
 """
 
 import hashlib
 import itertools
+import json
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -37,7 +42,7 @@ from tokenmill.data.contamination.parts import (
     list_unfindable,
 )
 from tokenmill.data.document import ByteSink
-from tokenmill.data.text.mapped import BinaryFormat, map_format
+from tokenmill.data.text.mapped import BinaryFormat, map_file, unpack_header
 from tokenmill.data.words.chunks import Offsets
 from tokenmill.data.words.hashes import Hashes
 from tokenmill.errors import FormatError
@@ -47,8 +52,8 @@ SHOWN_CHARACTERS = 300
 MAX_ITEMS = 10
 """By default, a question or an answer that more items have does not identify an item."""
 
-_HEADER = struct.Struct("<8sI4x8Q32s16x")
-_FORMAT = BinaryFormat(name="an index of evaluation items", magic=b"TMITEMS\0", version=1, header=_HEADER)
+_HEADER = struct.Struct("<8sI4x8Q32sQ8x")
+_FORMAT = BinaryFormat(name="an index of evaluation items", magic=b"TMITEMS\0", version=2, header=_HEADER)
 _ARRAY_TYPES: dict[str, Any] = {
     "parts": PART,
     "words": "<u8",
@@ -98,11 +103,19 @@ class ItemIndex:
     """Seed ``i`` occurs at ``places[seed_starts[i] : seed_starts[i + 1]]``."""
     places: Offsets
     """A part's number · 2³² + the position of the seed in that part."""
+    stored_texts: npt.NDArray[np.uint8]
+    """The texts of the parts as JSON. Few runs need them, so only ``read_texts`` parses them."""
 
     def __post_init__(self) -> None:
         # Numba would compile each kernel twice, for a new index and for one that is mapped from a file.
         for name in _ARRAY_TYPES:
             getattr(self, name).flags.writeable = False
+
+    def read_texts(self) -> list[str]:
+        """Return the text of each part. All are empty in an index of version 1."""
+        if not len(self.stored_texts):
+            return [""] * len(self.parts)
+        return list(json.loads(self.stored_texts.tobytes()))
 
     @property
     def unfindable(self) -> list[int]:
@@ -131,6 +144,8 @@ def build_index(
         sieve=build_sieve(seeds),
         seed_starts=np.append(seed_starts, len(hashes)),
         places=seed_parts << 32 | positions,
+        # Unlike orjson, json accepts a lone surrogate.
+        stored_texts=np.frombuffer(json.dumps(parts.texts).encode(), np.uint8),
     )
 
 
@@ -167,10 +182,9 @@ def write_index(sink: ByteSink, index: ItemIndex) -> None:
     """Write an index file."""
     sections = [getattr(index, name).tobytes() for name in _ARRAY_TYPES]
     sections.append(orjson.dumps([[item.task, item.id, item.text] for item in index.items]))
-    body = b"".join(sections)
-    sink.write(
-        _HEADER.pack(_FORMAT.magic, _FORMAT.version, *map(len, sections), hashlib.sha256(body).digest())
-    )
+    body = b"".join([*sections, index.stored_texts.tobytes()])
+    fields = (*map(len, sections), hashlib.sha256(body).digest(), len(index.stored_texts))
+    sink.write(_HEADER.pack(_FORMAT.magic, _FORMAT.version, *fields))
     sink.write(body)
 
 
@@ -182,14 +196,19 @@ def read_index(url: str) -> ItemIndex:
         FormatError: the file is not such an index, or is damaged.
         VersionError: the file has another format version.
     """
-    (*lengths, checksum), file_bytes = map_format(url, _FORMAT)
+    file_bytes = map_file(url)
+    header = bytes(file_bytes[: _HEADER.size])
+    is_version_1 = header[8:12] == struct.pack("<I", 1)
+    *lengths, checksum, texts_bytes = unpack_header(
+        header, url, replace(_FORMAT, version=1) if is_version_1 else _FORMAT
+    )
     body = file_bytes[_HEADER.size :]
-    if len(body) != sum(lengths) or hashlib.sha256(body.data).digest() != checksum:
+    if len(body) != sum(lengths) + texts_bytes or hashlib.sha256(body.data).digest() != checksum:
         raise FormatError("the index is truncated or damaged", where=url, fix="build the index again")
-    *sections, names = np.split(body, list(itertools.accumulate(lengths[:-1])))
+    *sections, names, texts = np.split(body, list(itertools.accumulate(lengths)))
     arrays = {
         name: section.view(dtype)
         for (name, dtype), section in zip(_ARRAY_TYPES.items(), sections, strict=True)
     }
     items = [IndexedItem(task=task, id=name, text=text) for task, name, text in orjson.loads(names.tobytes())]
-    return ItemIndex(items=items, **arrays)
+    return ItemIndex(items=items, stored_texts=texts, **arrays)

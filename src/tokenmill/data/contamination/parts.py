@@ -40,6 +40,8 @@ MIN_PAIR_SIZE = 5
 """A question and an answer that are shorter than this together also meet by chance."""
 MIN_WHOLE_SCORE = 0.96
 """A part that needs this score must be whole: a copy may only lack a shared instruction, or insert words."""
+MAX_ITEMS_OF_OWN_TEXT = 6
+"""Text that more items share is a template, and does not make an item long."""
 PART = np.dtype(
     [
         ("item", "<i8"),
@@ -65,8 +67,6 @@ _MIN_SIZE_FOR_OTHER_NUMBERS = 22
 """A part with less text of its own is another problem if it has other names or numbers."""
 _SHARED_WORDS = 5
 """Items share a word if they share an n-gram of this length around it."""
-_MAX_ITEMS_OF_OWN_TEXT = 6
-"""Text that more items share is a template, and does not make an item long."""
 _ALLOWED_COUNT = 10**6
 """Text of the allowlist weighs as if this many items shared it."""
 _SIZE_BY_KIND = {
@@ -89,6 +89,8 @@ class Parts:
     """The words of all parts, one part after the other."""
     weights: Floats
     """The weight of each word."""
+    texts: list[str]
+    """The text of each part."""
 
 
 def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Sequence[str]) -> Parts:
@@ -122,7 +124,7 @@ def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Seque
     table["size"] = sum_by_part(sizes * ~is_allowed).round(6)
 
     # Only a part with enough text of its own is still the same after edits. Stock phrases may be half of it.
-    own_sizes = np.minimum(table["size"], 2 * sum_by_part(sizes * (counts <= _MAX_ITEMS_OF_OWN_TEXT)))
+    own_sizes = np.minimum(table["size"], 2 * sum_by_part(sizes * (counts <= MAX_ITEMS_OF_OWN_TEXT)))
     is_short = table["size"] < _MIN_LONG_QUESTION_SIZE
     table["min_score"] = np.where(is_short, 1, np.interp(own_sizes, *_MIN_SCORE_BY_SIZE))
     table["min_score"] = np.maximum(table["min_score"], _MIN_ANSWER_SCORE * (table["role"] == ANSWER))
@@ -133,7 +135,7 @@ def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Seque
     )
 
     _choose_searched_parts(table, _find_common_parts(items, table, texts, max_items))
-    return Parts(table=table, words=words, weights=weights)
+    return Parts(table=table, words=words, weights=weights, texts=texts)
 
 
 def list_unfindable(table: npt.NDArray[np.void], num_items: int) -> list[int]:

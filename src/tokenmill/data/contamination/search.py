@@ -1,10 +1,9 @@
 """Find the items that a text holds, by the rules that ``parts`` describes.
 
-The result depends only on the index and the text. A part that is mostly boilerplate, such as a licence above
-a task, would match every document with that boilerplate. So a first pass may count how many documents cover
-each word, and ``discount_shared_words`` then lowers the weight of the words that many of them share. A whole
-copy of a part scores 1 under any weights, however often it occurs. Copies that lack only a few words, or an
-instruction that other items have too, are not boilerplate either.
+The result depends only on the index and the text. A part that is mostly a quotation, such as a licence above
+a task, would match every document with that quotation. So a first pass may count how many documents cover
+each word, and ``discount_shared_words`` then lowers the weight of what ``quotations`` takes for a quotation.
+Any other copy of a part is found however often it occurs.
 """
 
 import bisect
@@ -25,6 +24,7 @@ from tokenmill.data.contamination.parts import (
     QUESTION,
     SEED_WORDS,
 )
+from tokenmill.data.contamination.quotations import MAX_DOCUMENTS_OF_OWN_TEXT, find_quotation
 from tokenmill.data.contamination.words import NUMBER, OPERATOR, WordSpans, split_words
 from tokenmill.data.words.chunks import Offsets, ngram_hashes
 
@@ -37,12 +37,14 @@ _MIN_SIZE_FOR_GAP = 6
 _MAX_LABEL_WORDS = 3
 """A question below ``_MIN_SIZE_FOR_GAP`` may be only a label such as "Answer:" away from its answer."""
 _MIN_SCORE_BESIDE_PASSAGE = 0.8
-_MAX_DOCUMENTS_OF_OWN_TEXT = 8
-"""A word loses weight if more documents than this cover it."""
-_MAX_EDIT_WORDS = 3
-"""Up to this many rare words between shared ones are what the copies have edited, such as a name."""
-_MIN_WORDS_BESIDE_BOILERPLATE = 5
-"""Documents that lack less of a part hold the part itself, and not only its boilerplate."""
+_OPERATORS = frozenset(map(ord, "+-*/%^=<>"))
+"""The hash of a word of one character is its code point."""
+_SIGNS = frozenset(map(ord, "+-"))
+"""A copy with other numbers may have other signs."""
+_WORDS_PER_CHANGED_OPERATOR = 4
+"""The solutions of sibling tasks, such as a sum and a product, may differ in little else."""
+_QUOTATION_SHARE = 0.2
+"""A quotation keeps at most this share of its part's weight."""
 
 
 @dataclass(frozen=True)
@@ -90,55 +92,42 @@ def find_items(index: ItemIndex, text: str) -> list[Match]:
 
 
 def count_covered_words(index: ItemIndex, text: str, counts: Counter[int]) -> None:
-    """Add 1 to ``counts`` for each word of ``index.words`` that a text covers in a match with edits."""
+    """Add 1 to ``counts`` for each word of ``index.words`` that a text covers in a match.
+
+    A whole copy of a question is left out, since it matches under any weights.
+    """
     covered: set[int] = set()
     for copy, *_ in _find_copies(index, split_words(text)):
-        if copy.score < 1:
+        if copy.score < 1 or index.parts["role"][copy.part] != QUESTION:
             covered.update((index.parts["start"][copy.part] + np.flatnonzero(copy.positions >= 0)).tolist())
     counts.update(covered)
 
 
 def discount_shared_words(index: ItemIndex, counts: Mapping[int, int]) -> ItemIndex:
-    """Return an index with less weight for the words that many documents cover.
+    """Return an index with less weight for the quotations that many documents hold.
 
     ``counts`` is the sum of ``count_covered_words`` over all documents.
     """
-    boilerplate = list(_find_boilerplate(index, counts))
-    if not boilerplate:
+    shared = [word for word, count in counts.items() if count > MAX_DOCUMENTS_OF_OWN_TEXT]
+    if not shared:
         return index
+    texts = index.read_texts()
+    parts = index.parts.copy()
     weights = index.weights.copy()
-    for part, part_counts in boilerplate:
-        excess = np.maximum(part_counts / _MAX_DOCUMENTS_OF_OWN_TEXT, 1)
-        weights[part["start"] : part["end"]] /= excess**2
-    return replace(index, weights=weights)
-
-
-def count_boilerplate(index: ItemIndex, counts: Mapping[int, int]) -> Counter[int]:
-    """Return how many documents share the discounted text of an item, by the item's position."""
-    num_documents: Counter[int] = Counter()
-    for part, part_counts in _find_boilerplate(index, counts):
-        item = int(part["item"])
-        num_documents[item] = max(num_documents[item], int(part_counts.max()))
-    return num_documents
-
-
-def _find_boilerplate(index: ItemIndex, counts: Mapping[int, int]) -> Iterator[tuple[np.void, Offsets]]:
-    """Yield each part that has boilerplate, with the number of documents that cover each of its words."""
-    shared = [word for word, count in counts.items() if count > _MAX_DOCUMENTS_OF_OWN_TEXT]
-    for part in index.parts[np.unique(np.searchsorted(index.parts["end"], shared, "right"))]:
-        part_counts = np.array([counts.get(word, 0) for word in range(part["start"], part["end"])])
-        # An edited word counts as often as its neighbours. Otherwise an item that is often copied with other
-        # numbers would consist of its numbers, and no copy would match.
-        padded = np.pad(part_counts, _MAX_EDIT_WORDS, constant_values=part_counts.max())
-        windows = np.lib.stride_tricks.sliding_window_view(padded, _MAX_EDIT_WORDS + 1).max(axis=1)
-        part_counts = np.lib.stride_tricks.sliding_window_view(windows, _MAX_EDIT_WORDS + 1).min(axis=1)
-
-        # Measure what the documents lack by its weight, so that a template counts for next to nothing.
-        weights = index.weights[part["start"] : part["end"]]
-        lacking_weight = weights @ (1 - part_counts / part_counts.max())
-        usual_weight = np.median(weights[part_counts > _MAX_DOCUMENTS_OF_OWN_TEXT])
-        if lacking_weight >= _MIN_WORDS_BESIDE_BOILERPLATE * usual_weight:
-            yield part, part_counts
+    for number in np.unique(np.searchsorted(parts["end"], shared, "right")):
+        if not texts[number] or not parts["suffices"][number]:
+            continue
+        start, end = parts["start"][number], parts["end"][number]
+        own_weights = weights[start:end]
+        own_counts = np.array([counts.get(word, 0) for word in range(start, end)])
+        is_quoted = find_quotation(texts[number], own_counts, own_weights, texts)
+        if is_quoted.all():
+            # An answer that is nothing but a licence counts only near its question.
+            parts["suffices"][number] &= parts["role"][number] == QUESTION
+        elif is_quoted.any():
+            max_weight = own_weights[~is_quoted].sum() * _QUOTATION_SHARE / (1 - _QUOTATION_SHARE)
+            own_weights[is_quoted] *= min(1, max_weight / own_weights[is_quoted].sum())
+    return replace(index, parts=parts, weights=weights)
 
 
 def _find_copies(index: ItemIndex, words: WordSpans) -> Iterator[list[_Copy]]:
@@ -153,6 +142,8 @@ def _find_copies(index: ItemIndex, words: WordSpans) -> Iterator[list[_Copy]]:
         copy = _align_part(index, number, words, range(len(words.hashes)), (low, high))
         part = index.parts[number]
         if part["min_score"] >= MIN_WHOLE_SCORE and not _is_whole(copy, words):
+            continue
+        if copy.score - _weigh_other_formulas(index, copy, words) < part["min_score"]:
             continue
         covered_size = part["size"] * np.count_nonzero(copy.positions >= 0) / len(copy.positions)
         if part["suffices"] and covered_size >= _MIN_COVERED_SIZE:
@@ -175,6 +166,34 @@ def _is_whole(copy: _Copy, words: WordSpans) -> bool:
         return False
     inserted = set(range(copy.start, copy.end)).difference(copy.positions.tolist())
     return not any(words.kinds[position] in (NUMBER, OPERATOR) for position in inserted)
+
+
+def _weigh_other_formulas(index: ItemIndex, copy: _Copy, words: WordSpans) -> float:
+    """Return the share of a part by which a copy's formulas differ in more than their numbers.
+
+    Numbers and operators weigh little, so ``x + y + z = 6`` in place of ``xyz = 2`` hardly lowers the score.
+    Here each additional word of such a replacement counts in full, and a changed operator in an answer
+    counts as several words. Mere insertions and omissions add nothing, since markup and notation cause them.
+    """
+    if copy.score == 1:
+        return 0
+    part = index.parts[copy.part]
+    own_words = index.words[part["start"] : part["end"]]
+    covered = np.flatnonzero(copy.positions >= 0)
+    positions = copy.positions[covered]
+    num_words = 0
+    for gap in np.flatnonzero(np.diff(covered) > 1):
+        missing = own_words[covered[gap] + 1 : covered[gap + 1]].tolist()
+        replacement = slice(positions[gap] + 1, positions[gap + 1])
+        kinds = words.kinds[replacement].tolist()
+        if NUMBER in kinds or OPERATOR in kinds:
+            num_words += max(0, len(kinds) - len(missing))
+        old_operators = _OPERATORS.intersection(missing)
+        new_operators = _OPERATORS.intersection(words.hashes[replacement].tolist())
+        is_sign = old_operators | new_operators <= _SIGNS
+        if part["role"] == ANSWER and old_operators and new_operators and not is_sign:
+            num_words += _WORDS_PER_CHANGED_OPERATOR
+    return num_words / len(own_words)
 
 
 def _find_neighbours(index: ItemIndex, words: WordSpans, copy: _Copy, covered_size: float) -> Iterator[_Copy]:
@@ -226,7 +245,7 @@ def _align_part(
 def _drop_lookalikes(index: ItemIndex, found: list[list[_Copy]]) -> list[list[_Copy]]:
     """Leave out each match whose place in the text belongs to another item of the same evaluation set.
 
-    A place belongs to the item with the higher score, so that items which differ in a number are told apart.
+    A place belongs to the item with the higher score, so that items which differ in a number are distinct.
     If several items have the same answer, it belongs to those whose question the text holds too.
     """
     firsts = [copies[0] for copies in found]
