@@ -61,8 +61,10 @@ _MIN_LONG_QUESTION_SIZE = 12
 _MIN_LONG_ANSWER_SIZE = 16
 _MIN_SCORE_BY_SIZE = ((18, 24), (MIN_WHOLE_SCORE, 0.77))
 """The required score falls between these sizes, since a longer text is recognised despite edits."""
-_MIN_ANSWER_SCORE = 0.88
-"""The worked solutions of different problems are more alike than the problems."""
+_MIN_TECHNICAL_SCORE = 0.89
+"""The score that answers and formulas need, since those of different problems are more alike than prose."""
+_MIN_OPERATOR_SHARE = 0.03
+"""A part with this share of operators among its words has formulas or code."""
 _MIN_SIZE_FOR_OTHER_NUMBERS = 22
 """A part with less text of its own is another problem if it has other names or numbers."""
 _SHARED_WORDS = 5
@@ -127,7 +129,10 @@ def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Seque
     own_sizes = np.minimum(table["size"], 2 * sum_by_part(sizes * (counts <= MAX_ITEMS_OF_OWN_TEXT)))
     is_short = table["size"] < _MIN_LONG_QUESTION_SIZE
     table["min_score"] = np.where(is_short, 1, np.interp(own_sizes, *_MIN_SCORE_BY_SIZE))
-    table["min_score"] = np.maximum(table["min_score"], _MIN_ANSWER_SCORE * (table["role"] == ANSWER))
+    num_operators = sum_by_part((kinds == word_kinds.OPERATOR).astype(np.float64))
+    has_formulas = num_operators >= _MIN_OPERATOR_SHARE * (table["end"] - table["start"])
+    is_technical = has_formulas | (table["role"] == ANSWER)
+    table["min_score"] = np.maximum(table["min_score"], _MIN_TECHNICAL_SCORE * is_technical)
     weights = np.where(
         (own_sizes >= _MIN_SIZE_FOR_OTHER_NUMBERS)[part_of_word],
         _look_up_kinds(_WEIGHT_BY_KIND, kinds) / counts,
