@@ -34,6 +34,7 @@ def build_chat(question, answer):
         ({"reply": '{"home_phone": 4157362996}'}, {"reply": '{"home_phone": "PHONE"}'}),
         ({"phone": 4157362996.0, "card": 4539148803436467}, {"phone": "PHONE", "card": "CARD"}),
         ({"chosen": build_chat("Your phone?", "4157362996")}, {"chosen": build_chat("Your phone?", "PHONE")}),
+        ({"note": "card_4539148803436467"}, {"note": "card_CARD"}),
         ({"user_id": "ann@mail.org"}, {"user_id": make_pseudonym("ann@mail.org")}),
         (
             {"ref": "Call 415-736-2996", "card_ref": "4539148803436467"},
@@ -45,6 +46,24 @@ def test_personal_data_in_other_columns_is_replaced(given, wanted):
     shared = copy.deepcopy(given)
     assert clean(Document("a", "Hello", metadata=shared), phone_regions=("US",)).metadata == wanted
     assert shared == given
+
+
+@pytest.mark.parametrize(
+    ("label", "number"),
+    [
+        ("Phone-", "415-736-2996"),
+        ("phone=", "4157362996"),
+        ("fax_", "4157362996"),
+        ("Tel-", "(415) 736-2996"),
+        ("a=1&homePhone=", "415.736.2996"),
+    ],
+)
+def test_number_that_touches_its_label_is_replaced_only_by_version_5(label, number):
+    spared = "best-phone-7362996, phone_1712345678, hotel=4157362996"
+    text = f"{label}{number} or {spared}"
+    document = clean(Document("a", text, metadata={"note": label + number}))
+    assert (document.text, document.metadata) == (f"{label}PHONE or {spared}", {"note": f"{label}PHONE"})
+    assert number in clean(Document("a", text), version=4, phones=True).text
 
 
 def test_figures_dates_and_names_in_other_columns_stay():
