@@ -43,6 +43,12 @@ _MAX_GATHERED_WORKERS = 32  # the start of a worker costs as much as dozens of s
 _MIN_MINUTES = 5  # with less, SLURM may send its notice as soon as a worker has started
 
 
+class _SubmititMode(RunMode):
+    """The mode of submitit's runs. A program may start hundreds, and waits for them through its jobs."""
+
+    offers_outcome_job = False
+
+
 def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
     """Queue the run of a group. The modules behind ``code_names`` are included in its frozen code."""
     request = group.request
@@ -65,7 +71,7 @@ def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
         wrapper_folder=write_srun_wrapper(os.path.dirname(group.run_dir)),
         awaited=group.awaited,
     )
-    start_arguments = (RunMode(detach=True), placement, NotifyOptions(), output_of_function(quiet=True))
+    start_arguments = (_SubmititMode(detach=True), placement, NotifyOptions(), output_of_function(quiet=True))
     if request.is_gang:
         gang_site = site.for_kind(has_gpus="gpus_per_task" in request.resources, section=_SECTION)
         python = gang_site.container.python if gang_site.container else gang_site.python
