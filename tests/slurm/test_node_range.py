@@ -78,15 +78,15 @@ class Training:
             time.sleep(0.2)
 
     def read_steps(self) -> dict[tuple[int, ...], list[dict]]:
-        """Return the entries of the ranks, by SLURM job, requeue, SLURM step and training step."""
+        """Return the entries of the ranks, for each step of each attempt, oldest first."""
         steps = defaultdict(list)
-        for path in self.folder.glob("samples/*.json"):
+        for path in sorted(self.folder.glob("samples/*.json"), key=lambda path: path.stat().st_mtime):
             entry = json.loads(path.read_text())
-            names = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_STEP_ID", "step")
+            names = ("SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_NTASKS", "step")
             steps[tuple(int(entry[name] or 0) for name in names)].append(entry)
         return {
             key: ranks
-            for key, ranks in sorted(steps.items())
+            for key, ranks in steps.items()
             if len(ranks) == int(ranks[0]["SLURM_NTASKS"] or 1)  # all ranks have logged the step
         }
 

@@ -27,7 +27,7 @@ class SampleLog:
 
     def after_step(self, step, state):
         entry = {"step": step.number, "rank": step.rank, "rows": _rows}
-        names = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_STEP_ID", "SLURM_NTASKS", "SLURMD_NODENAME")
+        names = ("SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_NTASKS", "SLURMD_NODENAME")
         entry |= {name: os.environ.get(name, "") for name in names}
         path = Path(self.folder) / f"{step.number}-{os.getpid()}"
         path.write_text(json.dumps(entry))
