@@ -20,6 +20,7 @@ def test_file_paths_named_in_readme_and_docs_exist() -> None:
     named = set(re.findall(r"`((?:tools|configs|slurm|launchers|src|docs|tests)/[\w./-]+)`", MANUAL))
     assert len(named) > 20
     named.discard("slurm/mine.yaml")  # the reader's own site, which `site mine --probe` writes
+    named.discard("launchers/JOBID.json")  # a file of a run folder
     missing = [name for name in named if not (ROOT / name).exists() and "NAME" not in name]
     assert missing == []
     modules = set(

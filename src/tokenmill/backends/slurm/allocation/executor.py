@@ -196,9 +196,14 @@ class AllocationExecutor:
             for jobs in list_simultaneous_jobs(request, self):
                 with check.collecting(jobs[0].name):
                     self._check_size(jobs)
-                    if self._is_dry_run and self._nodes and _is_only_main_gang(jobs[0], request.jobs):
-                        check.warnings += self._describe_idle_nodes(jobs[0], self._place(jobs[0], 1, [], []))
+                    check.warnings += self._predict_idle_nodes(jobs[0], request)
         return check
+
+    def _predict_idle_nodes(self, job: Job, request: RunRequest) -> list[str]:
+        """Return a dry run's warnings about the nodes that a run's only main gang would leave idle."""
+        if not (self._is_dry_run and self._nodes and _is_only_main_gang(job, request.jobs)):
+            return []
+        return list(self._describe_idle_nodes(job, self._place(job, 1, [], [])))
 
     def _check_meaning(self, check: RunCheck) -> None:
         """Add the mistakes in the batch script that sbatch would accept."""
