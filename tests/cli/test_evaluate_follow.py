@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from tokenmill.api import following
 from tokenmill.api.evaluation_results import ranked_models
+from tokenmill.api.followed_checkpoints import find_baselines
 from tokenmill.cli import app
 from tokenmill.cli.dashboard.charts import ChartSource
 from tokenmill.cli.dashboard.open_run import OpenRun
@@ -167,6 +168,43 @@ def test_follower_refuses_to_lose_scores_and_releases_checkpoints_when_cancelled
     assert list_checkpoints() == [8]
     Path("sample.jsonl").write_text('{"text": "another text"}\n')
     assert "have changed since the earlier checkpoints" in invoke("resume scores", code=1)
+
+
+def test_evaluation_without_follow_does_not_replace_a_follower(prepared):
+    command = f"evaluate {prepared}/whole --tasks sample.jsonl --device cpu --executor local"
+    invoke(f"{command} --follow")
+    invoke(command)
+    [follower] = Path("runs").glob("*-follow")
+    assert "would drop the scores" in invoke(f"{command} --run-dir {follower}", code=1)
+    assert list(read_scores(str(follower))) == [2, 4, 6, 8]
+
+
+@pytest.mark.parametrize("ending", ["cancelled", "deleted"])
+def test_training_that_cannot_see_the_evaluation_holds_checkpoints_until_it_ends(killed_follower, ending):
+    Path("scores").rename("unmounted")
+    invoke("resume model --stop-at-step 6")
+    assert list_checkpoints() == [4, 6]
+    if ending == "cancelled":
+        Path("unmounted").rename("scores")
+        invoke("cancel scores")
+        Path("scores").rename("unmounted")
+    else:
+        invoke("gc model")
+    invoke("resume model")
+    assert list_checkpoints() == [8]
+
+
+def test_complete_run_beside_a_training_is_scored_once_also_when_repeated(prepared):
+    invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")
+    command = FOLLOW.replace("model", f"first={prepared}/whole model")
+    invoke(command)
+    assert list(ranked_models("scores")) == ["first", "model@2"]
+    invoke("resume model")
+    assert invoke(command).count("results-model_2: complete") == 1
+    assert list(ranked_models("scores")) == ["first", "model@2", "model@8"]
+    assert ranked_models("scores")["first"]["model"]["step"] == 8
+    assert find_baselines({"base": str(prepared / "whole"), "model": "model"}, None) == ["base"]
+    assert find_baselines({"base": f"{prepared}/whole@all", "model": "model@all"}, None) == []
 
 
 def test_last_task_of_an_evaluation_merges_the_shards_without_another_slurm_job(prepared, fake_slurm):

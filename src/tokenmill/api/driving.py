@@ -93,7 +93,7 @@ from tokenmill.backends.stopping import interruptible
 from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.base import environment
 from tokenmill.config.yaml_values import parse_overrides
-from tokenmill.errors import ConfigError, JobError, StorageError
+from tokenmill.errors import ConfigError, JobError, StorageError, TokenmillError
 from tokenmill.executors import task_process
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import Promise
@@ -126,14 +126,15 @@ from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.lost_results import refuse_lost_results
 from tokenmill.recipes.read_checkpoints import refuse_outdated_checkpoints
 from tokenmill.run_folder.changes import collect_kept_work
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import has_manifest, is_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.output_request import OutputRequest, save_output_request
 from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.quota.intermediates import releases, with_release
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.secrets.declared import describe_webhooks, recipe_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
-from tokenmill.run_folder.subscriptions import FOLLOWING_ROLE
+from tokenmill.run_folder.subscriptions import FOLLOWING_ROLE, find_following
 
 ReleaseOption = Annotated[
     bool,
@@ -296,17 +297,32 @@ def start_run(
     Returns the plan of a dry run.
     """
     if not _follows_training(run.recipe):
+        _refuse_replacing_follower(run.run_dir)
         return _start_run(run, manner, placement, telling, output)
     from tokenmill.api.following import RunFollower  # deferred: it imports the evaluation
 
     with RunFollower(run.run_dir).starting(run.recipe, is_dry_run=manner.dry_run) as first_round:
-        # The jobs change in every round, which is no news.
+        # The jobs change in every round, so the changes are not printed.
         run = replace(run, recipe=first_round, shows_changes=False)
         return _start_run(run, manner, placement, telling, output)
 
 
 def _follows_training(recipe: Recipe) -> bool:
     return any(job.kind.role == FOLLOWING_ROLE for job in recipe.jobs)
+
+
+def _refuse_replacing_follower(run_dir: str) -> None:
+    """Raise ConfigError if the run follows a training, since only its recipe lists the scored checkpoints."""
+    try:
+        following = find_following(storage.absolute(run_dir))
+    except TokenmillError:  # a damaged record has no list to lose
+        return
+    if following is not None:
+        raise ConfigError(
+            "this run follows a training, and another command would drop the scores of deleted checkpoints",
+            where=run_dir,
+            fix=f"choose another --run-dir, or type: tokenmill resume {shlex.quote(run_dir)}",
+        )
 
 
 def _start_run(
@@ -618,6 +634,8 @@ class DriverArguments:
     planned_seconds: Mapping[str, float] = field(default_factory=dict)
     """Estimated seconds by job name, for the jobs that have an estimate. They are saved with the run."""
     scope: DriverScope = field(default_factory=DriverScope)
+    reported_jobs: Collection[str] = ()
+    """The jobs whose completion an earlier round has printed."""
     on_start: Callable[[], None] = lambda: None
     """Called once the run and its options are saved, before any launch."""
 
@@ -680,7 +698,7 @@ def _drive_rounds(
 
     follower = following.RunFollower(run_dir, arguments.executor.poll_seconds)
     if not follower.is_following() and arguments.relay is not None:
-        # A controller does not restart a following that has ended or was cancelled.
+        # A controller does not restart an evaluation that has ended or was cancelled.
         _drive_and_report(arguments, run_dir, placement, notifier, output)
         return
     on_first_start = arguments.on_start
@@ -711,9 +729,12 @@ def _drive_rounds(
             if must_hand_over or not follower.needs_round(is_detached=arguments.detach):
                 return
         # The later rounds continue what the first has begun, with the same code.
+        complete = {name for name, folder in folders_of(run_dir).items() if has_manifest(folder.url)}
+        complete_jobs = {job.name: job for job in recipe.jobs if job.name in complete}
         recipe = follower.plan_round(recipe)
+        reported_jobs = [job.name for job in recipe.jobs if complete_jobs.get(job.name) == job]
         scope = replace(scope, is_outdated=None, keeps_cancellations=True)
-        arguments = replace(arguments, retry_failed=False, scope=scope)
+        arguments = replace(arguments, retry_failed=False, scope=scope, reported_jobs=reported_jobs)
         if freezer := ExecutorAdapter(arguments.executor).freezer:
             freezer.code.keeps_snapshot = True
 
@@ -751,9 +772,9 @@ def _drive_and_report(
     torchrun_context = (
         arguments.executor if isinstance(arguments.executor, TorchrunExecutor) else contextlib.nullcontext()
     )
-    silent = output.quiet or output.json
+    display_context = progress(silent=output.quiet or output.json, reported_jobs=arguments.reported_jobs)
     try:
-        with interruptible(), torchrun_context, stdout_to_stderr(), progress(silent=silent) as display:
+        with interruptible(), torchrun_context, stdout_to_stderr(), display_context as display:
             statuses = run_recipe(
                 arguments.recipe,
                 run_dir,

@@ -226,4 +226,4 @@ def _choose_run_dir(models: Sequence[tuple[str, Any]], arguments: Mapping[str, A
     named_tasks = [] if arguments.get("tasks") is None else name_tasks(arguments["tasks"])
     tasks = [name or task for name, task in named_tasks]
     section = BenchmarkOptions(suite=arguments["suite"], tasks=tasks).section()
-    return default_run_dir(locations, section, arguments["answers"])
+    return default_run_dir(locations, section, arguments["answers"], follows=bool(arguments.get("follow")))

@@ -64,7 +64,9 @@ def score_models(
     section = benchmarks.section()
     if not places:
         check_without_models(benchmarks, options)
-    run_dir = options.run_dir or default_run_dir(places, section, options.answers or ())
+    run_dir = options.run_dir or default_run_dir(
+        places, section, options.answers or (), follows=options.follow
+    )
     if options.output_items:
         check_items_file(run_dir, options.output_items, section["tasks"])
     if places:
@@ -217,7 +219,7 @@ def _group_checkpoints(models: Mapping[str, ResolvedModel]) -> dict[str, list[st
 
 
 def _list_followed_runs(places: Mapping[str, str]) -> dict[str, str]:
-    """Return the run of each followed training, by the training's name."""
+    """Return the run of each named training, by the training's name."""
     trainings, _ = find_trainings(places)
     return {name: place.rpartition(":")[0] for name, place in trainings.items()}
 
@@ -237,13 +239,18 @@ def _list_trained_row_warnings(run_by_model: Mapping[str, str], section: Mapping
 
 
 def default_run_dir(
-    places: Mapping[str, str], section: Mapping[str, Any], answers: Sequence[str] = ()
+    places: Mapping[str, str],
+    section: Mapping[str, Any],
+    answers: Sequence[str] = (),
+    *,
+    follows: bool = False,
 ) -> str:
     """Return the default run folder, named after the models or stored answers and the benchmarks."""
     names = places or name_answers(answers)
     tasks = [name.rpartition("/")[2] for name in section["tasks"]]
     words = [*names, *filter(None, [section["suite"]]), *tasks, *filter(None, [section.get("sheet")])]
-    return f"runs/{'-'.join(map(job_name, words))[:200]}"
+    suffix = "-follow" if follows else ""
+    return f"runs/{'-'.join(map(job_name, words))[:200]}{suffix}"
 
 
 def _device(device: str, placement: PlacementOptions) -> dict[str, Any]:

@@ -106,7 +106,10 @@ def show_scores(
     ranking_folder = folders.get(RANKING_JOB)  # a run that follows a training has none before a checkpoint
     manifest = ranking_folder.manifest() if ranking_folder else None
     if ranking_folder is None or manifest is None:
-        print("submitted; the same command prints the table when the jobs are complete", file=sys.stderr)
+        message = "submitted; the same command prints the table when the jobs are complete"
+        if any(folder.is_cancelled() for folder in folders.values()):
+            message = "the evaluation was cancelled; the same command continues it"
+        print(message, file=sys.stderr)
         return Evaluation(run_dir=run_dir, _job_urls=job_urls)
     results = read_ranked_results(folders)
     searches = read_clean_scores(folders)

@@ -6,13 +6,13 @@
 import os
 import shlex
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.api.placement import PlacementOptions, load_placed_site, read_placement
 from tokenmill.errors import ConfigError, InputError, StorageError, TokenmillError
-from tokenmill.evaluation.following import FollowedModel
+from tokenmill.evaluation.following import FollowedModel, FollowingState
 from tokenmill.executors.frozen.snapshot import has_other_release
 from tokenmill.executors.references.checkpoint_names import ALL, can_be_model
 from tokenmill.inference.named_weights import OutputName, parse_weights_name
@@ -34,8 +34,32 @@ _START_SECONDS = 3600.0
 """Time for which checkpoints are held while a command fetches benchmarks, before its run exists."""
 
 
-def find_trainings(places: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
+def find_baselines(places: Mapping[str, str], earlier: FollowingState | None) -> list[str]:
+    """Return the names of the complete training runs that are scored once, beside the followed ones.
+
+    A run is followed if it is unfinished or is written as ``RUN@all``. If there is no such run, all runs
+    but ``base`` are followed. A repeated command keeps the choices in the ``earlier`` state.
+    """
+    jobs_by_name = {name: jobs for name, place in places.items() if (jobs := _list_training_jobs(place))}
+    earlier_trainings = earlier.trainings.values() if earlier else ()
+    baselines = []
+    for name, jobs in jobs_by_name.items():
+        was_baseline = earlier is not None and earlier.models.get(name) == FollowedModel(place=places[name])
+        was_followed = any(f"{job.run_url}:{job.job.name}" in earlier_trainings for job in jobs)
+        is_complete = all(has_manifest(job.url) for job in jobs)
+        if was_baseline or (is_complete and not was_followed and not places[name].endswith(f"@{ALL}")):
+            baselines.append(name)
+    if len(baselines) < len(jobs_by_name):
+        return baselines
+    return ["base"] if "base" in baselines and len(baselines) > 1 else []
+
+
+def find_trainings(
+    places: Mapping[str, str], baselines: Collection[str] = ()
+) -> tuple[dict[str, str], dict[str, str]]:
     """Divide the named models into the training jobs to follow and the models to score once.
+
+    The runs named in ``baselines`` are scored once.
 
     Returns:
         Each training job as ``RUN:JOB``, and the place of each other model, both by name. A run with several
@@ -47,7 +71,7 @@ def find_trainings(places: Mapping[str, str]) -> tuple[dict[str, str], dict[str,
     trainings = {}
     others = {}
     for name, place in places.items():
-        folders = _list_training_jobs(place)
+        folders = [] if name in baselines else _list_training_jobs(place)
         if not folders:
             others[name] = place
         for folder in folders:
@@ -158,7 +182,7 @@ class FollowedTraining:
         if subscription.until:
             self._write(replace(subscription, until=0.0))
 
-    def publish(self, scored: Mapping[FollowedModel, Mapping[str, float]]) -> None:
+    def publish(self, scored: Mapping[FollowedModel, Mapping[str, float]], *, is_following: bool) -> None:
         """Release the scored checkpoints, and store their scores for the training's curves."""
         own_scored = {model: values for model, values in scored.items() if model.training == self.name}
         unscored_steps = {model.step for model in self.list_models().values() if model not in own_scored}
@@ -167,6 +191,7 @@ class FollowedTraining:
         subscription = replace(
             earlier,
             until=0.0,
+            is_following=is_following,
             can_wake=self._can_wake(),
             seen=tuple(identify_checkpoint(saved.url) for saved in checkpoints),
             scores=tuple(

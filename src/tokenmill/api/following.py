@@ -17,14 +17,14 @@ import contextlib
 import os
 import shlex
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from tokenmill import recipes, storage
 from tokenmill.api.evaluation_models import build_values, name_inputs, name_models
 from tokenmill.api.evaluation_results import list_ranked_files, read_result
-from tokenmill.api.followed_checkpoints import FollowedTraining, find_trainings
+from tokenmill.api.followed_checkpoints import FollowedTraining, find_baselines, find_trainings
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.subscribers import is_active
 from tokenmill.config.values import Place, build, plain
@@ -101,25 +101,26 @@ class RunFollower:
                 where=f"recipe {typed.name}",
                 fix="remove that job, and type: tokenmill evaluate RUN --follow --tasks NAME",
             )
-        trainings, others = find_trainings(name_models(config.models))
-        models = {name: FollowedModel(place=place) for name, place in others.items()}
-        state = FollowingState(working_dir=os.getcwd(), trainings=trainings, models=models)
         stored = read_run(self._run_url)["recipe"] if is_run(self._run_url) else {"jobs": ()}
         if not any(job["entry"] == typed.jobs[0].entry for job in stored["jobs"]):
-            return typed, replace(config, state=state)
+            return typed, replace(config, state=_build_first_state(config, None))
         recorded = recipes.recipe_of_run(stored, locate_run_file(self._run_url))
         earlier = _read_config(_find_following(recorded))
         assert earlier.state
+        state = _build_first_state(config, earlier.state)
         checkpoints = {name: model for name, model in earlier.state.models.items() if model.training}
-        if not any(map(self._is_scored, checkpoints)):
+        if not self._select_scored(checkpoints):
             return typed, replace(config, state=replace(state, num_restarts=earlier.state.num_restarts + 1))
-        if _describe_measure(earlier) != _describe_measure(config) or earlier.state.trainings != trainings:
+        if (
+            _describe_measure(earlier) != _describe_measure(config)
+            or earlier.state.trainings != state.trainings
+        ):
             raise ConfigError(
                 "this run has scored checkpoints with other options, and they may be deleted by now",
                 where=self._run_url,
                 fix=f"choose another --run-dir, or type: tokenmill resume {shlex.quote(self._run_url)}",
             )
-        state = replace(earlier.state, working_dir=state.working_dir, models=models | checkpoints)
+        state = replace(earlier.state, working_dir=state.working_dir, models={**state.models, **checkpoints})
         recipe = replace(typed, inputs=recorded.inputs, results=recorded.results, edits=recorded.edits)
         other_jobs = [job for job in recorded.jobs if job.kind.role != FOLLOWING_ROLE]
         return replace(recipe, jobs=(*other_jobs, *typed.jobs)), replace(config, state=state)
@@ -133,9 +134,7 @@ class RunFollower:
         # Ask whether the trainings have ended before listing, so that their last checkpoints are not missed.
         has_training_ended = self._have_ended(state)
         models = self._list_models(state)
-        finished = [
-            name for name in models if models[name] == state.models.get(name) and self._is_scored(name)
-        ]
+        finished = self._select_scored(name for name in models if models[name] == state.models.get(name))
         has_checkpoint = any(model.training for model in models.values())
         if has_training_ended and not has_checkpoint:
             raise InputError(
@@ -165,13 +164,12 @@ class RunFollower:
     def _list_models(self, state: FollowingState) -> dict[str, FollowedModel]:
         """Return the models of the next round: those that exist, and those that were scored and deleted."""
         models = {name: model for name, model in state.models.items() if not model.training}
+        scored_models = {name: state.models[name] for name in self._select_scored(state.models)}
         for training in self._open_trainings(state):
             scored = {
                 name: model
-                for name, model in state.models.items()
-                if model.training == training.name
-                and not training.has_abandoned(model)
-                and self._is_scored(name)
+                for name, model in scored_models.items()
+                if model.training == training.name and not training.has_abandoned(model)
             }
             checkpoints = scored | training.list_models()
             models |= dict(sorted(checkpoints.items(), key=lambda pair: pair[1].step))
@@ -227,9 +225,8 @@ class RunFollower:
         """Return whether a rollback has removed or replaced a checkpoint before it was scored."""
         state = self._read_state()
         models = self._list_models(state)
-        return any(
-            models.get(name) != model and not self._is_scored(name) for name, model in state.models.items()
-        )
+        changed = [name for name, model in state.models.items() if models.get(name) != model]
+        return self._select_scored(changed) != changed
 
     def needs_round(self, *, is_detached: bool) -> bool:
         """Return whether a driver that has returned from a round should begin the next one."""
@@ -260,20 +257,22 @@ class RunFollower:
         runs = {training.run_url for training in self._open_trainings(state) if not training.is_complete}
         return not any(map(is_active, runs))
 
-    def _is_scored(self, name: str) -> bool:
-        """Return whether the run's current jobs for a model are complete."""
-        if not is_run(self._run_url):
-            return False
-        folders = folders_of(self._run_url)
-        jobs = [folders[job] for job in _name_result_jobs(name) if job in folders]
-        return bool(jobs) and all(has_manifest(folder.url) for folder in jobs)
+    def _select_scored(self, names: Iterable[str]) -> list[str]:
+        """Return those of the named models whose current jobs in the run are complete."""
+        folders = folders_of(self._run_url) if is_run(self._run_url) else {}
+        scored = []
+        for name in names:
+            jobs = [folders[job] for job in _name_result_jobs(name) if job in folders]
+            if jobs and all(has_manifest(folder.url) for folder in jobs):
+                scored.append(name)
+        return scored
 
     def _read_scores(self, state: FollowingState) -> dict[FollowedModel, dict[str, float]]:
         """Return the primary scores of each scored checkpoint, by ``BENCHMARK/METRIC``."""
         unread = [
             name for name, model in state.models.items() if model.training and model not in self._scores
         ]
-        if any(map(self._is_scored, unread)):
+        if self._select_scored(unread):
             files = list_ranked_files(folders_of(self._run_url), "results")
             for name in files.keys() & unread:
                 result = scorecard.joined([read_result(url) for url in files[name]])
@@ -283,8 +282,19 @@ class RunFollower:
     def _publish(self, state: FollowingState) -> None:
         scores = self._read_scores(state)
         for training in self._open_trainings(state):
-            training.publish(scores)
+            training.publish(scores, is_following=not state.has_ended and self.is_following())
         self._published = set(scores)
+
+
+def _build_first_state(config: FollowingConfig, earlier: FollowingState | None) -> FollowingState:
+    """Return the state of a typed command, which has no checkpoints yet."""
+    places = name_models(config.models)
+    baselines = find_baselines(places, earlier)
+    for name in baselines:
+        resolve_model(places[name], is_dry_run=True).refuse_several_models()
+    trainings, others = find_trainings(places, baselines)
+    models = {name: FollowedModel(place=place) for name, place in others.items()}
+    return FollowingState(working_dir=os.getcwd(), trainings=trainings, models=models)
 
 
 def with_checkpoint_versions(recipe: Recipe) -> Recipe:

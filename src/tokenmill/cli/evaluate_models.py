@@ -97,7 +97,9 @@ def evaluate_models(
             f"To use all GPUs, pass --shards {resources.gpus}"
         )
     if not options.dry_run:
-        default_dir = default_run_dir(model_paths, benchmarks.section(), options.answers or ())
+        default_dir = default_run_dir(
+            model_paths, benchmarks.section(), options.answers or (), follows=options.follow
+        )
         serve_torchrun_rank(placement, options.run_dir or default_dir)
     write_scores = functools.partial(_write_scores, scores_path) if scores_path else None
     score_models(model_paths, benchmarks, options, placement, telling, output, write_scores)

@@ -39,6 +39,7 @@ from tokenmill.run_folder.reading import (
     is_whole_map,
     list_job_folders,
 )
+from tokenmill.run_folder.subscriptions import end_subscriptions
 
 _WAIT_SECONDS = 30.0
 """Time to wait for tasks and the driver to end."""
@@ -100,6 +101,7 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
     except StorageError:  # an owner whose quota is full must still be able to free the nodes
         cancellation.stop()
         raise
+    end_subscriptions(incomplete.values())
     if executor is not None:
         _cancel_launches(run_url, executor, cancelled_folders)
     cancellation.stop()

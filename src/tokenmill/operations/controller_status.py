@@ -32,11 +32,20 @@ class ControllerStatus:
 
 def find_controller(queue: QueueAnswer) -> ControllerStatus | None:
     """Return a run's controller from the result of ``queue_of``, or None if the run never had one."""
-    for job in list_launcher_jobs(queue):
+    launchers = list_launcher_jobs(queue)
+    for job in launchers:
         if job.is_running:
             return ControllerStatus(state="running", kind="launcher", job_id=job.job_id)
-        reason = job.reason if job.state == "PENDING" else job.state
-        return ControllerStatus(state="queued", kind="launcher", job_id=job.job_id, reason=reason)
+    controller = _find_submitted_controller(queue)
+    if not launchers or (controller and controller.state == "running"):
+        return controller
+    job = launchers[0]
+    reason = job.reason if job.state == "PENDING" else job.state
+    return ControllerStatus(state="queued", kind="launcher", job_id=job.job_id, reason=reason)
+
+
+def _find_submitted_controller(queue: QueueAnswer) -> ControllerStatus | None:
+    """Return the controller among the SLURM jobs that tokenmill has submitted, if it has submitted any."""
     controllers = [submission for submission in queue.submissions.values() if submission.is_controller]
     if not controllers:
         return None

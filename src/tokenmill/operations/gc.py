@@ -53,6 +53,7 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import driver_of, folders_of
 from tokenmill.run_folder.removals import refuse_unfinished
+from tokenmill.run_folder.subscriptions import end_deleted_subscriptions
 
 _ENDED = {"error", "forgiven", "late", "stopped"}
 """Outcomes of attempts that will not commit any more."""
@@ -145,6 +146,8 @@ def gc(run_url: str, executor: Executor, *, dry_run: bool = False) -> list[Orpha
     removers[""] = Remover(storage.absolute(run_url))
     orphans = [orphan for orphan in orphans if _remove(orphan, removers[orphan.job], dry_run=dry_run)]
     if not dry_run:
+        for folder in folders.values():
+            end_deleted_subscriptions(folder.url)
         for name in sorted(jobs_to_fold):
             _fold(folders[name], live)
     return orphans + _collect_passes(storage.absolute(run_url), dry_run=dry_run)
@@ -247,7 +250,7 @@ def find_orphans(
     infos = list(infos)
     ledger = _read(folder)
     may_remove_progress = ledger.is_complete and _are_checkpoints_readable(job, folder, infos)
-    held_steps = read_holds(folder.at("progress")) if may_remove_progress else {}
+    held_steps = read_holds(folder.at("progress"), is_for_gc=True) if may_remove_progress else {}
     held_prefixes = tuple(
         f"progress/{kind}-{step:06d}/" for step in held_steps for kind in ("step", "merged")
     )

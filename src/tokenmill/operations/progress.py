@@ -9,7 +9,7 @@ import contextlib
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
@@ -62,10 +62,11 @@ class Display(Protocol):
 
 
 @contextlib.contextmanager
-def progress(*, silent: bool = False) -> Iterator[Display]:
+def progress(*, silent: bool = False, reported_jobs: Collection[str] = ()) -> Iterator[Display]:
     """Yield the progress display that suits stderr: a live board, or plain lines.
 
-    The board is used on a terminal and in a notebook. With ``silent``, the display shows nothing.
+    The board is used on a terminal and in a notebook. With ``silent``, the display shows nothing. No line is
+    printed for the completion of the ``reported_jobs``.
     """
     if silent:
         yield NoDisplay()
@@ -80,7 +81,7 @@ def progress(*, silent: bool = False) -> Iterator[Display]:
         with live_board() as board:
             yield board
     else:
-        with contextlib.closing(_Lines()) as lines:
+        with contextlib.closing(_Lines(reported_jobs)) as lines:
             yield lines
 
 
@@ -129,8 +130,8 @@ class _Lines:
 
     wants_views = True
 
-    def __init__(self) -> None:
-        self._last_printed: dict[str, tuple[str, int]] = {}
+    def __init__(self, reported_jobs: Collection[str] = ()) -> None:
+        self._last_printed: dict[str, tuple[str, int]] = dict.fromkeys(reported_jobs, ("complete", 10))
         """The state of each job, and the tenths of its shards that were done, when its state was printed."""
         self._state_since: dict[str, tuple[str, float]] = {}
         """The state of each job, and the time at which the driver saw it first."""

@@ -21,6 +21,7 @@ import re
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
@@ -112,9 +113,12 @@ def _hold_for_job(reader: JobFolder, url: str, *, is_lasting: bool) -> None:
     _write(_locate(progress_url, int(step_match[1]), token), hold)
 
 
-def read_holds(progress_url: str) -> dict[int, str]:
-    """Return the steps whose checkpoints are protected from deletion, each with the reason."""
-    reasons = dict.fromkeys(_list_unscored_steps(progress_url), IN_USE)
+def read_holds(progress_url: str, *, is_for_gc: bool = False) -> dict[int, str]:
+    """Return the steps whose checkpoints are protected from deletion, each with the reason.
+
+    Only with ``is_for_gc`` does an evaluation whose run is missing count as deleted, and hold nothing.
+    """
+    reasons = dict.fromkeys(_list_unscored_steps(progress_url, is_for_gc=is_for_gc), IN_USE)
     for name in storage.list_names(storage.join(progress_url, _FOLDER)):
         step = name.partition("-")[0]
         if not step.isdecimal() or reasons.get(int(step)) == BEFORE_DECAY:
@@ -130,12 +134,14 @@ def read_holds(progress_url: str) -> dict[int, str]:
     return reasons
 
 
-def _list_unscored_steps(progress_url: str) -> set[int]:
+def _list_unscored_steps(progress_url: str, *, is_for_gc: bool) -> set[int]:
     """Return the steps whose checkpoints an evaluation that follows the training has yet to score."""
     steps = set()
     for url in list_subscriptions(progress_url.rpartition("/")[0]):
         try:
             subscription = read_subscription(url)
+            if is_for_gc:
+                subscription = replace(subscription, is_following=False)
             if not subscription.is_in_force():
                 continue
             seen = subscription.seen

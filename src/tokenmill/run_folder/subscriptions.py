@@ -14,8 +14,8 @@ import contextlib
 import hashlib
 import os
 import time
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, replace
 
 from tokenmill import storage
 from tokenmill.config.values import build
@@ -55,6 +55,8 @@ class Subscription:
     """The run folder of the evaluation."""
     until: float = 0.0
     """A time until which the subscription holds checkpoints although the evaluation's run does not exist."""
+    is_following: bool = False
+    """Whether the evaluation follows, for a training that cannot see the evaluation's run."""
     can_wake: bool = False
     """Whether the training's tasks can start a SLURM job of the evaluation."""
     seen: tuple[str, ...] = ()
@@ -62,9 +64,14 @@ class Subscription:
     scores: tuple[CheckpointScores, ...] = ()
 
     def is_in_force(self) -> bool:
-        """Return whether the evaluation still follows the training."""
+        """Return whether the evaluation still follows the training.
+
+        A missing run does not end the subscription, since a container or another cluster may not see it.
+        """
         if time.time() < self.until:
             return True
+        if not is_run(self.evaluation):
+            return self.is_following
         following = find_open_following(self.evaluation)
         return following is not None and self.training in list_followed(following)
 
@@ -75,15 +82,22 @@ def identify_checkpoint(url: str) -> str:
     return f"{url.rpartition('/jobs/')[2]} {saved_at}"
 
 
-def find_open_following(run_url: str) -> JobFolder | None:
-    """Return the job through which a run follows a training, or None if it has ended or was cancelled."""
+def find_following(run_url: str) -> JobFolder | None:
+    """Return the job through which a run follows or has followed a training, if there is one."""
     if not is_run(run_url):
         return None
     for name, kind in read_kinds(read_run_file(run_url)).items():
         if kind.role == FOLLOWING_ROLE:
-            folder = folders_of(run_url, name)[name]
-            return None if has_manifest(folder.url) or folder.is_cancelled() else folder
+            return folders_of(run_url, name)[name]
     return None
+
+
+def find_open_following(run_url: str) -> JobFolder | None:
+    """Return the job through which a run follows a training, or None if it has ended or was cancelled."""
+    folder = find_following(run_url)
+    if folder is None or has_manifest(folder.url) or folder.is_cancelled():
+        return None
+    return folder
 
 
 def list_followed(following: JobFolder) -> list[str]:
@@ -111,6 +125,31 @@ def read_subscription(url: str) -> Subscription:
 def write_subscription(url: str, subscription: Subscription) -> None:
     """Write or replace a subscription."""
     storage.write_atomic(url, storage.dump_json(asdict(subscription)))
+
+
+def end_subscriptions(folders: Iterable[JobFolder]) -> None:
+    """Record in the followed trainings' runs that these jobs were cancelled."""
+    for folder in folders:
+        # A failure only keeps checkpoints for longer, so it must not prevent the cancellation.
+        with contextlib.suppress(TokenmillError, OSError):
+            if folder.job.kind.role != FOLLOWING_ROLE:
+                continue
+            for place in list_followed(folder):
+                training_run, _, job = place.rpartition(":")
+                _end_subscription(locate_subscription(training_run, job, folder.run_url))
+
+
+def end_deleted_subscriptions(job_url: str) -> None:
+    """End the subscriptions to a training job whose evaluation runs are missing, for ``tokenmill gc``."""
+    for url in list_subscriptions(job_url):
+        with contextlib.suppress(TokenmillError):  # a damaged file still holds the checkpoints
+            if not is_run(read_subscription(url).evaluation):
+                _end_subscription(url)
+
+
+def _end_subscription(url: str) -> None:
+    if storage.exists(url):  # a finished, read-only run has no subscription
+        write_subscription(url, replace(read_subscription(url), is_following=False))
 
 
 def list_subscriptions(job_url: str) -> list[str]:

@@ -1,7 +1,7 @@
 """Combine an edited recipe file with the flags that a run has saved, for ``resume --recipe FILE``.
 
 The run keeps its earlier flags, since the file alone may not even name the data. Where the file has been
-edited since the run got it, the edit is the newer wish, and replaces an earlier flag for the same key::
+edited since the run got it, the edited value replaces an earlier flag for the same key::
 
     saved file      lr: 1e-3   steps: 100
     saved flags     --lr 3e-4  --steps 500

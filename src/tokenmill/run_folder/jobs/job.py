@@ -240,7 +240,7 @@ class Resources:
             raise ConfigError("a range of nodes needs resources.tasks_per_node", where=where, fix=fix)
         if not self.node_counts:
             raise ConfigError(
-                "the range of nodes ends below its beginning",
+                "the maximum number of nodes is less than the minimum",
                 where=where,
                 expected=f"at least tasks / tasks_per_node = {self.node_counts.start}",
                 got=str(self.max_nodes),
