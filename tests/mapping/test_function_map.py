@@ -335,6 +335,35 @@ def test_map_refuses_old_results_after_an_edit_of_a_file_that_a_native_library_r
 
 
 @pytest.mark.not_quick
+def test_map_refuses_old_results_after_a_file_of_a_native_reader_is_added_or_deleted():
+    pyarrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+
+    def count(name):
+        paths = [f"tab/{name}_{part}.parquet" for part in range(3)]
+        num_rows = sum(len(parquet.read_table(path)) for path in paths if os.path.exists(path))
+        return num_rows + len(parquet.read_table(f"extra/{name.upper()}.parquet"))
+
+    def write(name, num_rows):
+        Path(name).parent.mkdir(exist_ok=True)
+        parquet.write_table(pyarrow.table({"x": range(num_rows)}), f"{name}.parquet")
+
+    write("tab/a_0", 1)
+    write("tab/a_1", 2)
+    write("extra/A", 0)
+    assert run_map(count, ["a"]) == [3]
+    write("tab/b_0", 5)  # the files of a new item do not concern the others
+    write("extra/B", 0)
+    assert run_map(count, ["a", "b"]) == [3, 5]
+    write("tab/a_2", 10)
+    Path("tab/a_0.parquet").unlink()
+    with pytest.raises(InputChangedError, match=r"a_2\.parquet' was added.*a_0\.parquet' was deleted"):
+        run_map(count, ["a", "b"])
+    assert run_map(count, ["a", "b"], use_new_inputs=True) == [12, 5]
+    assert run_map(count, ["a", "b"]) == [12, 5]
+
+
+@pytest.mark.not_quick
 def test_map_refuses_old_results_after_an_older_file_was_moved_over_a_named_one(monkeypatch):
     Path("map_moved_file.py").write_text(
         "import pathlib\ndef read(_): return pathlib.Path('../settings.json').read_text()\n"

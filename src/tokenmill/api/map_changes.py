@@ -10,6 +10,7 @@
     another file that the function has opened for reading          refused
     the names in another folder that the function has listed       refused
     a file whose path the function computes for a native reader    refused
+    the names that match such a path                               refused
 
 A folder that an item or its command names counts as one file.
 
@@ -19,6 +20,7 @@ another item as far as ``mapping.reuse`` can see, and a later call finds the new
 """
 
 import functools
+import math
 import os
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -39,11 +41,19 @@ from tokenmill.mapping.outcomes import list_outcome_files
 from tokenmill.mapping.records import Codec, RecordKind
 from tokenmill.mapping.reuse import MapJob, list_jobs, list_keys, list_trusted_files, read_stored_keys
 from tokenmill.mapping.surroundings import Surroundings, SurroundingsRecord
-from tokenmill.mapping.template_files import TemplateFiles
+from tokenmill.mapping.template_files import (
+    TemplateFiles,
+    find_arrival_time,
+    find_deletion_time,
+    match_patterns,
+)
 from tokenmill.mapping.unwatched_data import list_changed_paths
 from tokenmill.mapping.used_packages import find_used_packages
 from tokenmill.run_folder.changes import describe_changes
 from tokenmill.storage.fingerprints import list_folder
+
+_ABSENT = ""
+"""The recorded checksum of a file that was added after an item that may read it had finished."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +81,7 @@ class MapCall:
     items: Sequence[Any]
     item_digests: bytes
     surroundings: Surroundings
-    template_files: TemplateFiles
+    template_files: Sequence[TemplateFiles]
     modules: Sequence[str] = ()
     """The names of the modules that the function refers to."""
     code_files: Sequence[str] = ()
@@ -123,6 +133,8 @@ def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOpt
     other_changes += results.list_opened_changes()
     other_changes += results.list_listing_changes()
     other_changes += results.list_template_changes()
+    other_changes += results.list_added_files()
+    other_changes += results.list_deleted_files()
     files = results.compare_files()
     if options.keeps_old:
         if kept := [*other_changes, *files.certain.values(), *files.doubtful.values()]:
@@ -286,39 +298,91 @@ class _Results:
         """Describe the changes of the files that the function's path templates name for finished items."""
         recorded = self._record.data_files
         current = self._call.surroundings.template_files
-        suspects = {path for path, identity in current.items() if recorded.get(path, identity) != identity}
+        suspects = {
+            path for path, identity in current.items() if recorded.get(path) not in (None, _ABSENT, identity)
+        }
         if not suspects:
             return []
-        suspects = self._omit_observed(suspects)
-        periods = self._find_periods()
+        suspects = self._omit_opened(self._omit_named(suspects))
         changed = set()
-        for paths, indices in self._call.template_files.items():
-            ends = [periods[self._job_numbers[index]][1] for index in indices if index in self.versions]
-            if not ends:
-                continue
-            for path in suspects.intersection(paths):
-                changed_at = self._find_change_time(path)
-                is_own_output = any(start <= changed_at <= end for start, end in periods)
-                if changed_at > min(ends) and not is_own_output:
-                    changed.add(path)
+        for files in self._call.template_files:
+            times = {path: self._find_change_time(path) for path in suspects.intersection(files.paths)}
+            changed.update(self._select_later(times, files))
         return [f"the file {path!r} has changed" for path in sorted(changed)]
 
-    def _omit_observed(self, paths: set[str]) -> set[str]:
-        """Leave out the paths that items name, and those whose reader is evidently written in Python.
+    def list_added_files(self) -> list[str]:
+        """Describe the files that have come to match the path templates of finished items."""
+        recorded = self._record.data_files
+        current = self._call.surroundings.template_files
+        suspects = self._omit_named({path for path in current if recorded.get(path, _ABSENT) == _ABSENT})
+        added = set()
+        for files in self._call.template_files:
+            if files.is_listing:
+                times = {
+                    path: find_arrival_time(path, files.pattern)
+                    for path in suspects.intersection(files.paths)
+                }
+                added.update(self._select_later(times, files))
+        # A call that keeps the old results must not record these files as known.
+        recorded.update(dict.fromkeys(added, _ABSENT))
+        return [f"the file {path!r} was added" for path in sorted(added)]
+
+    def list_deleted_files(self) -> list[str]:
+        """Describe the files that are missing from the remaining matches of finished items' templates."""
+        recorded = self._record.data_files
+        unseen = recorded.keys() - self._call.surroundings.template_files.keys()
+        missing = self._omit_named(
+            {path for path in unseen if recorded[path] != _ABSENT and not os.path.exists(path)}
+        )
+        if not missing:
+            return []
+        listings = [files for files in self._call.template_files if files.is_listing]
+        matches = match_patterns({files.pattern for files in listings}, missing)
+        deleted = set()
+        for files in listings:
+            times = {path: find_deletion_time(path) for path in matches[files.pattern]}
+            deleted.update(self._select_later(times, files))
+        # Forget the harmless deletions, since any later change of their folders would make them seem new.
+        for path in {path for paths in matches.values() for path in paths} - deleted:
+            del recorded[path]
+        return [f"the file {path!r} was deleted" for path in sorted(deleted)]
+
+    def _select_later(self, change_times: Mapping[str, float], files: TemplateFiles) -> list[str]:
+        """Return the paths that changed after an item of ``files`` had finished, while no job ran."""
+        if not change_times:
+            return []
+        periods = self._find_periods()
+        ends = [periods[self._job_numbers[index]][1] for index in files.indices if index in self.versions]
+        first_end = min(ends, default=math.inf)
+        return [
+            path
+            for path, changed_at in change_times.items()
+            if changed_at > first_end and not any(start <= changed_at <= end for start, end in periods)
+        ]
+
+    def _omit_named(self, paths: set[str]) -> set[str]:
+        """Leave out the paths that items name, since they have versions."""
+        if not paths:
+            return paths
+        versions = {version for versions in self.versions.values() for version in versions}
+        named = {Path(version.path).absolute() for version in versions if not version.is_opened}
+        absolute = {path: Path(path).absolute() for path in paths}
+        return {path for path in paths if named.isdisjoint([absolute[path], *absolute[path].parents])}
+
+    def _omit_opened(self, paths: set[str]) -> set[str]:
+        """Leave out the paths whose reader is evidently written in Python.
 
         Such a reader has opened a file with the same folder and suffix, so its own files have versions.
         """
+
+        def name_kind(path: str) -> tuple[Path, str]:
+            return Path(path).absolute().parent, Path(path).suffix
+
         versions = {version for versions in self.versions.values() for version in versions}
-        named = {Path(version.path).absolute() for version in versions if not version.is_opened}
         opened = {
-            Path(version.path).absolute() for version in versions if version.is_opened and not version.matches
+            name_kind(version.path) for version in versions if version.is_opened and not version.matches
         }
-        opened_kinds = {(path.parent, path.suffix) for path in opened}
-
-        def is_observed(path: Path) -> bool:
-            return (path.parent, path.suffix) in opened_kinds or not named.isdisjoint([path, *path.parents])
-
-        return {path for path in paths if not is_observed(Path(path).absolute())}
+        return {path for path in paths if name_kind(path) not in opened}
 
     def _read_old_versions(
         self, index: int, pickled: bytes, confirm_trust: Callable[[], object]

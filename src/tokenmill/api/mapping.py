@@ -204,7 +204,7 @@ def load_map(
             task_variables,
             [*code.data_files, *modules],
             find_named_files(function, code.files),
-            {path for paths in template_files for path in paths},
+            {path for files in template_files for path in files.paths},
         ),
         template_files=template_files,
         modules=sorted(digester.modules),

@@ -21,7 +21,7 @@ from tokenmill.mapping.item_files import holds_any
 
 _FOLDER_EVENTS = ("os.listdir", "os.scandir")
 LISTING_EVENTS = frozenset({*_FOLDER_EVENTS, "glob.glob/2", "pathlib.Path.glob", "pathlib.Path.rglob"})
-_MAX_NAMES = 100_000
+MAX_NAMES = 100_000
 _IGNORED_CALLERS = ("importlib", "_frozen_importlib", "pkgutil", "pkg_resources", __name__)
 """The beginnings of the names of modules that search for code, and this module's own name."""
 
@@ -68,10 +68,12 @@ def _name_module(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def list_matches(pattern: str, working_dir: str, run_url: str) -> list[str] | None:
+def list_matches(
+    pattern: str, working_dir: str, run_url: str, max_names: int = MAX_NAMES
+) -> list[str] | None:
     """Return the visible paths outside the run that match a pattern, or None if there are too many."""
-    paths = list(itertools.islice(glob.iglob(pattern, root_dir=working_dir, recursive=True), _MAX_NAMES + 1))
-    if len(paths) > _MAX_NAMES:
+    paths = list(itertools.islice(glob.iglob(pattern, root_dir=working_dir, recursive=True), max_names + 1))
+    if len(paths) > max_names:
         return None
     run_prefix = os.path.join(run_url, "")
     return sorted(

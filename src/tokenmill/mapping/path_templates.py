@@ -8,7 +8,8 @@ as in ``str.format``. Each value that only the running function knows becomes a 
         pd.read_parquet(f"days/{day:03d}.parquet")          days/{0:03d}.parquet
         pd.read_parquet(TABLES / f"{day - 1}.parquet")      tables/*.parquet
 
-In a template, the braces of a field are control characters, since a path may have braces of its own.
+In a template, the braces of a field are control characters, since a path may have braces of its own. So is
+the wildcard for a computed value, since only a ``*`` of the source shows that all matches are read.
 """
 
 import ast
@@ -22,11 +23,15 @@ FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
 FIELD = re.compile("\x02([^\x03]*)\x03")
 """Matches a field. The group has the text after the 0, such as ``[name]`` or ``:03d``."""
+COMPUTED = "\x04"
+"""The wildcard for a value that only the running function knows."""
 _ITEM = "\x02\x03"
 _NATIVE_READER = re.compile(rf"{READER.pattern}|scan_|file$|dataset|connect|memory_map", re.IGNORECASE)
 _QUERY = re.compile(r"sql|execute|query")
 """Matches the name of a function that takes SQL, in which paths are quoted."""
-_OTHER_CALL = re.compile(r"write|save|^to_?|(?:down|up)load|temporary|^is_?file$|^read_(?:text|bytes)$", re.I)
+_OTHER_CALL = re.compile(
+    r"write|save|^to(?:_|file$)|^copy|(?:down|up)load|temporary|^is_?file$|^read_(?:text|bytes)$", re.I
+)
 """Matches the names that only look like those of native readers, such as ``write_dataset``."""
 _OUTPUT_KEYWORD = re.compile(r"cache|^out|^dest")
 _SAME_PATH_METHODS = ("absolute", "as_posix", "expanduser", "resolve")
@@ -93,7 +98,7 @@ def _list_parameters(
             unbound = [parameter for parameter in parameters if parameter not in bound_names]
             yield from ((parameter, ast.Constant(_ITEM)) for parameter in unbound[:1])
         elif not own_calls or num_mentions[name] > len(own_calls):  # it is passed on, as to `sorted`
-            yield from ((parameter, ast.Constant("*")) for parameter in parameters)
+            yield from ((parameter, ast.Constant(COMPUTED)) for parameter in parameters)
 
 
 def _list_other_assignments(nodes: Sequence[ast.AST]) -> Iterator[tuple[str, ast.expr]]:
@@ -103,9 +108,9 @@ def _list_other_assignments(nodes: Sequence[ast.AST]) -> Iterator[tuple[str, ast
             for index, target in enumerate(node.targets[0].elts):
                 yield last_name(target), ast.Subscript(node.value, ast.Constant(index))
         elif isinstance(node, ast.AugAssign | ast.NamedExpr):
-            yield last_name(node.target), ast.Constant("*")
+            yield last_name(node.target), ast.Constant(COMPUTED)
         elif isinstance(node, ast.For | ast.comprehension) and isinstance(node.target, ast.Tuple):
-            yield from ((last_name(target), ast.Constant("*")) for target in node.target.elts)
+            yield from ((last_name(target), ast.Constant(COMPUTED)) for target in node.target.elts)
 
 
 class _Templates(SourceTexts):
@@ -122,8 +127,12 @@ class _Templates(SourceTexts):
         templates = self._evaluate_form(node, depth)
         # A loop over the item, or a sum of numbers such as `day + 1`, has other values than its fields.
         if node in self._iterables or isinstance(node, ast.BinOp):
-            templates = [template if FIELD.sub("", template).strip("*") else "*" for template in templates]
-        return list(dict.fromkeys(re.sub(r"\*{3,}", "*", template) for template in templates)) or ["*"]
+            templates = [
+                template if FIELD.sub("", template).strip(COMPUTED) else COMPUTED for template in templates
+            ]
+        return list(dict.fromkeys(re.sub(f"{COMPUTED}+", COMPUTED, template) for template in templates)) or [
+            COMPUTED
+        ]
 
     def _evaluate_form(self, node: ast.expr, depth: int) -> list[str]:
         match node:
@@ -133,6 +142,8 @@ class _Templates(SourceTexts):
                 return self._select(owner, f"[{key}]", depth) or list(self._members.get(str(key), ()))
             case ast.FormattedValue(value=value, format_spec=ast.JoinedStr(values=[ast.Constant(spec)])):
                 return self._select(value, f":{spec!s}", depth)
+            case ast.ListComp(elt=element) | ast.GeneratorExp(elt=element):
+                return self.evaluate(element, depth + 1)
             case ast.IfExp(body=first, orelse=second):
                 return [*self.evaluate(first, depth + 1), *self.evaluate(second, depth + 1)]
         return self._evaluate_call(node, depth)
@@ -141,7 +152,7 @@ class _Templates(SourceTexts):
         """Evaluate the methods of strings and paths, and leave other expressions to the base class."""
         match node:
             case ast.BinOp(left=form, op=ast.Mod()) | ast.Call(func=ast.Attribute(value=form, attr="format")):
-                return [_PLACEHOLDER.sub("*", text) for text in self.evaluate(form, depth + 1)]
+                return [_PLACEHOLDER.sub(COMPUTED, text) for text in self.evaluate(form, depth + 1)]
             case ast.Call(func=ast.Attribute(value=ast.Constant(), attr="join")):  # as in "_".join(words)
                 return []
             case ast.Call(func=ast.Attribute(value=folder, attr="joinpath"), args=parts):
@@ -157,4 +168,4 @@ class _Templates(SourceTexts):
         fields = [FIELD.fullmatch(template) for template in self.evaluate(owner, depth + 1)]
         if not any(fields):
             return []
-        return [f"\x02{field[1]}{suffix}\x03" if field else "*" for field in fields]
+        return [f"\x02{field[1]}{suffix}\x03" if field else COMPUTED for field in fields]
