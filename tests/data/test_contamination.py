@@ -40,6 +40,11 @@ NOTICE = (
     "Copyright Ann Lee. You have permission to copy and change this software, and to distribute it to anyone "
     "for any purpose. It comes as it is, and without any warranty."
 )
+LAWSUIT = (
+    "A farmer bought a tractor from a dealer who gave an express warranty for two years. A neighbor drove it "
+    "without permission and crashed it into a barn. The farmer sued for damages, and the dealer denied "
+    "liability."
+)
 STORY = LONG.partition(" How")[0] + " Each loaf costs 3 dollars, and the others go to the school."
 BAKER = "A baker sells {} rolls in the morning and {} rolls at noon. How many rolls does she sell?".format
 ROWS = [
@@ -168,8 +173,9 @@ def test_item_is_still_found_if_many_documents_copy_it_with_other_numbers(index)
         (f"{STORY} {SHORT}", f"{STORY.replace('and carries them across the old bridge', '')} {SHORT}"),
         (f"{NOTICE}\n{LONG} Round it to whole dozens.", f"{NOTICE}\n{LONG}"),
         (f'def count_loaves(days):\n    """{STORY}"""', STORY),
+        (f"{LAWSUIT} Who will prevail?", LAWSUIT),
     ],
-    ids=["cut", "reworded", "same-subject", "constraint", "gap", "below-licence", "docstring"],
+    ids=["cut", "reworded", "same-subject", "constraint", "gap", "below-licence", "docstring", "law"],
 )
 def test_shortened_copy_is_found_however_many_documents_hold_it(question, copy):
     assert find_ids_of_frequent_text(index_rows([{"id": "leak", "question": question}]), copy) == ["leak"]
@@ -192,6 +198,15 @@ def test_frequent_quotation_is_no_match_without_the_rest_of_its_item(row, quotat
     assert find_ids(index, quotation) == ["quoting"]
     assert find_ids_of_frequent_text(index, quotation) == []
     assert find_ids_of_frequent_text(index, " ".join(row.values())) == ["quoting"]
+
+
+def test_frequent_answer_about_licences_is_no_legal_notice():
+    answer = (
+        "Open source software may be used by anyone, but its license sets conditions, and the author keeps "
+        "the copyright in the code even after publishing it online."
+    )
+    index = index_rows([{"id": "leak", "question": "Is open code free of all rights?", "answer": answer}])
+    assert find_ids_of_frequent_text(index, answer) == ["leak"]
 
 
 def test_text_after_a_short_instruction_of_many_items_is_no_quotation():

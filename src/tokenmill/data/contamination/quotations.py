@@ -61,6 +61,16 @@ _LEGAL_WORD = re.compile(
     r"|disclaim|software|foundation|damages|use (?:of )?cookies|privacy|consent|you agree|terms (?:of|and)"
     r"|confidential|intended (?:solely|only|recipient)|this e-?mail|this (?:web)?site)"
 )
+_NOTICE_PHRASE = re.compile(
+    r"(?-i:Copyright:? [A-Z]|COPYRIGHT)|copyright\W*(?:c\b|\d)|©|rights reserved|intended recipient"
+    r"|\bthis (?:software|program|library|file|(?:source )?code|module|package|work|document|licen[cs]e"
+    r"|notice|e-?mail|message|communication|(?:web ?)?site)\b|\bredistributions? (?:of|in|and use)\b"
+    r"|[\"“'`]as is\b|\bin no event\b|\bsee the .{0,40}licen[cs]e|\bpermission is granted|\bhereby\b"
+    r"|\blicen[cs]ed (?:under|to you)|\bwe use cookies|\byou (?:agree|consent)\b"
+    r"|\bour (?:privacy|terms|use of|(?:web)?site)",
+    re.IGNORECASE,
+)
+"""Matches the wording of a notice itself. A question or an answer about the law has only the legal words."""
 _SUBJECT_WORD = re.compile(
     r"\b(?!(?:that|this|with|from|have|what|which|does|will|your|they|their|them|there|many|much)\b)[^\W\d_]{4}"
 )
@@ -161,7 +171,9 @@ def _find_legal_notice(sentences: list[str], is_frequent: Flags) -> Flags:
     ]
     found = list(itertools.chain.from_iterable(legal_words))
     is_notice = np.zeros(len(sentences), np.bool_)
-    if len(set(found)) >= _MIN_DISTINCT_LEGAL_WORDS:
+    # The lines of a comment have marks such as "#" between their words.
+    frequent_text = re.sub(r"[\s#*/;]+", " ", " ".join(itertools.compress(sentences, is_frequent)))
+    if len(set(found)) >= _MIN_DISTINCT_LEGAL_WORDS and _NOTICE_PHRASE.search(frequent_text):
         first, last = np.flatnonzero(list(map(len, legal_words)))[[0, -1]]
         num_words = len(" ".join(sentences[first : last + 1]).split())
         is_notice[first : last + 1] = len(found) >= _MIN_LEGAL_SHARE * num_words
