@@ -54,12 +54,16 @@ def test_personal_data_in_other_columns_is_replaced(given, wanted):
         ("Phone-", "415-736-2996"),
         ("phone=", "4157362996"),
         ("fax_", "4157362996"),
+        ("hotel_tel=", "4157362996"),
+        ("home_fax_", "4157362996"),
+        ("homeFax=", "4157362996"),
         ("Tel-", "(415) 736-2996"),
         ("a=1&homePhone=", "415.736.2996"),
     ],
 )
 def test_number_that_touches_its_label_is_replaced_only_by_version_5(label, number):
     spared = "best-phone-7362996, phone_1712345678, hotel=4157362996"
+    spared += ", iphone=12345678, ?mobile=20240501, /review-new-phone-2024050112"
     text = f"{label}{number} or {spared}"
     document = clean(Document("a", text, metadata={"note": label + number}))
     assert (document.text, document.metadata) == (f"{label}PHONE or {spared}", {"note": f"{label}PHONE"})

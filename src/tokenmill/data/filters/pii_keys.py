@@ -33,12 +33,22 @@ _CODE_KEY = re.compile(
     re.I,
 )
 _JOINED_LABEL = re.compile(
-    r"(?:(?:(?<![a-z])(?:tel|fax|mobile?)|phone|telefon)(?:_?(?:number|no))?(?P<equals>=)"
+    r"(?:(?:(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z])))(?:tel|fax|mobile?)|phone|telefon)"
+    r"(?:_?(?:number|no))?(?P<equals>=)"
     r"|(?<![a-z])(?:tel|(?:tele)?(?:phone|fon)|fax|mobile?|(?P<card>card))[-_])(?=\(?\Z)",
     re.I,
 )
 """Matches a label that touches the number after it, as in ``phone=``, ``Phone-`` and ``card_``."""
 _MAX_LABEL_LENGTH = 20
+_END_OF_NAME = re.compile(r"[A-Za-z_]")
+_FALSE_LABEL = re.compile(
+    r"(?:(?:(?<![a-z])i|smart|head|ear|micro)phone=\(?(?!0|\d{10})\d+"
+    r"|mobile=20[0-3]\d(?:0[1-9]|1[0-2])[0-3]\d"
+    r"|/(?:[a-z\d]+-){2,}(?:phone|mobile)-[1-9]\d+)\Z",
+    re.I,
+)
+"""Matches a device with its code, ``mobile=`` with a date, and the address of an article with its id."""
+_MAX_SLUG_LENGTH = 120
 _GROUPED_PHONE = re.compile(r"(?=\d{1,5}\D)(?:\d\D{0,2}){9,}")
 
 
@@ -114,13 +124,17 @@ def detach_labels(text: str, runs: Sequence[Span]) -> str:
         if not text.endswith(("=", "-", "_", "("), 0, start):
             continue
         label = _JOINED_LABEL.search(text, max(0, start - _MAX_LABEL_LENGTH), start)
-        if label is None:
+        if label is None or _FALSE_LABEL.search(text, max(0, start - _MAX_SLUG_LENGTH), end):
             continue
         digits = text[start:end]
         is_whole_phone = _WHOLE_PHONE.fullmatch(digits) or _GROUPED_PHONE.match(digits)
         if label["equals"] or label["card"] or is_whole_phone:
             plain_label = "card:" if label["card"] else "tel:"
-            pieces += [text[copied_until : label.start()], plain_label.rjust(len(label[0]))]
+            # The label must be a word of its own, so a space replaces the "_" of "home_fax".
+            first = label.start()
+            if first and _END_OF_NAME.match(text, first - 1):
+                first -= 1
+            pieces += [text[copied_until:first], plain_label.rjust(label.end() - first)]
             copied_until = label.end()
     return "".join([*pieces, text[copied_until:]])
 
