@@ -4,8 +4,8 @@
     python -m tools.compare.contamination --benchmarks FOLDER  # also those of `BENCHMARKS` in the folder
 
 Each benchmark has an index of its own, built from its file without any option. A planted item counts as found
-if its document is dropped. The other problems are those of the training set, except any that have the very
-question of a test item. Each second row of the test set is also left out of a second index, and these rows
+if its document is dropped. The other problems are those of the training set, except any that have the same
+question as a test item. Each second row of the test set is also left out of a second index, and these rows
 stand for the training set where there is none. datatrove runs with its default 12-grams, and with
 `find_query_ngrams`, without which it does not look for questions. The thresholds were chosen on GSM8K,
 TruthfulQA and MATH-500.

@@ -307,7 +307,7 @@ def _field(item: Mapping[str, Any], name: str, where: str) -> list[str]:
     )
 )
 def run_counts(config: CountsConfig, task: Task) -> None:
-    """Count the documents that cover each word of an item, so that the filter can discount boilerplate.
+    """Count the documents that cover each word of an item, so that the filter can discount quotations.
 
     Every document is counted, so the sums do not depend on the shards.
 

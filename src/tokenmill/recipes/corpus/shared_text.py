@@ -2,8 +2,8 @@
 
     items ──► decontaminate        becomes        items ──► decontaminate_counts ──► decontaminate
 
-An item may consist mostly of boilerplate, such as a licence. With the counts, the documents that hold only
-the boilerplate are kept (``data.contamination.search``). ``recipes.stages`` runs this pass.
+An item may consist mostly of a quotation, such as a licence. With the counts, the documents that hold only
+the quotation are kept (``data.contamination.search``). ``recipes.stages`` runs this pass.
 """
 
 from collections.abc import Mapping
