@@ -14,6 +14,8 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import recipes
+from tokenmill.api.resuming.loading import ResumeRequest, load_resumed_run
+from tokenmill.api.resuming.request import Resumption
 from tokenmill.cli import app
 from tokenmill.config.values import load_entry
 from tokenmill.executors.frozen.snapshot import has_other_release
@@ -90,6 +92,20 @@ def test_records_are_read_with_current_entry_names_and_stay_unchanged_on_disk(tm
     assert read_run(str(tmp_path))["recipe"]["jobs"][0]["entry"] == NEW
     assert {path: path.read_bytes() for path in stored} == stored
     assert store(tmp_path, job) == folder_names
+
+
+def test_unfinished_run_of_a_removed_entry_opens_and_resumes_its_other_jobs(tmp_path):
+    follow = Job(name="follow", entry="tokenmill.evaluation.follow.run", config={"folder": "other"})
+    other = Job(name="other", entry="tokenmill.evaluation.following.run", config={"models": ["a"]})
+    store(tmp_path / "both", other, follow)
+    store(tmp_path / "alone", follow)
+    for command in ("status", "report", "verify", "explain"):
+        done = CliRunner().invoke(app, [command, str(tmp_path / "alone")])
+        assert done.exit_code == 0, done.output
+    done = CliRunner().invoke(app, ["resume", str(tmp_path / "alone")])
+    assert "evaluate TRAINING --follow" in done.output
+    resumed = load_resumed_run(ResumeRequest(run_dir=str(tmp_path / "both"), resumption=Resumption()))
+    assert [job.name for job in resumed.recipe.jobs] == ["other"]
 
 
 def test_job_whose_options_a_migration_changes_keeps_its_folder_also_after_a_detour(tmp_path, monkeypatch):

@@ -49,6 +49,17 @@ def explain_removal(entry: str) -> str:
     return _REMOVED.get(entry, "")
 
 
+def drop_removed_jobs(recipe: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recorded recipe without the jobs of removed entries, unless another job needs them."""
+    needed = {
+        reference.partition(".")[0]
+        for job in recipe["jobs"]
+        for reference in (*job.get("inputs", {}).values(), *job.get("after", ()))
+    }
+    jobs = [job for job in recipe["jobs"] if job["entry"] not in _REMOVED or job["name"] in needed]
+    return {**recipe, "jobs": jobs}
+
+
 def current_entry(entry: str) -> str:
     """Return today's dotted name of an entry function. Any other name is returned unchanged."""
     return _CURRENT_NAMES.get(entry, entry)

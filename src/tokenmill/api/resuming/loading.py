@@ -19,17 +19,18 @@ from tokenmill.api.saved_command import load_changed, read_command, read_file_va
 from tokenmill.config.yaml_values import Override, Values, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.snapshot import has_other_release
+from tokenmill.migrations.entries import drop_removed_jobs, explain_removal
 from tokenmill.recipes.flags.allocation import FILL_FLAG, wants_filling
 from tokenmill.recipes.flags.resources import COUNTS
 from tokenmill.recipes.flags.short_keys import preview_overrides
 from tokenmill.recipes.flags.standard import find_standard_name
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.files.paths import has_manifest, locate_run_file
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.quota.intermediates import with_release
-from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.reading import folders_of, read_run
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,6 +143,7 @@ def load_resumed_run(request: ResumeRequest) -> RecipeRun:
         release = release or _had_release_flag(recorded)
     else:
         report_ignored_edits(request.run_dir)
+        _report_dropped_jobs(request.run_dir, recorded)
 
     # The path of an override of a job's option is ("jobs", JOB, ...).
     paths = [override.path for override in parse_overrides(run.overrides)]
@@ -169,7 +171,26 @@ def _without_earlier_stops(recipe: Recipe, stopped_jobs: Sequence[str]) -> Recip
 
 
 def _load_recorded_recipe(run_dir: str) -> Recipe:
-    return recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
+    """Return a run's recipe. A job whose entry was removed is left out if other jobs are unfinished."""
+    values = read_run(run_dir)["recipe"]
+    remaining = drop_removed_jobs(values)
+    if len(remaining["jobs"]) < len(values["jobs"]):
+        folders = folders_of(run_dir)
+        if not all(has_manifest(folders[job["name"]].url) for job in remaining["jobs"]):
+            values = remaining
+    return recipes.recipe_of_run(values, locate_run_file(run_dir))
+
+
+def _report_dropped_jobs(run_dir: str, recipe: Recipe) -> None:
+    """Print the recorded jobs that ``recipe`` lacks, with their folders and the replacing command."""
+    names = {job.name for job in recipe.jobs}
+    for name, folder in folders_of(run_dir).items():
+        if name not in names and explain_removal(folder.job.entry):
+            print(
+                f"warning: the run continues without job {name}, whose entry was removed. Its files stay in "
+                f"{folder.url}. In its place, type: {explain_removal(folder.job.entry)}",
+                file=sys.stderr,
+            )
 
 
 def _had_release_flag(recorded: Recipe) -> bool:
