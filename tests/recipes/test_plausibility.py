@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from object_models import save_model
+from resumed_runs import tokenmill, write_inputs, write_recipe
 from training_programs import write_tokens
 from typer.testing import CliRunner
 
@@ -13,6 +14,7 @@ from tokenmill.api.srun_copies import refuse_copies_of_driver
 from tokenmill.base import system
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
+from tokenmill.recipes import role_checks
 
 PRETRAINING = (
     "llama-135m --vocab-size 0 --gpus 0 --ntasks 1 --data a/train.tokens --eval-data b/heldout.tokens"
@@ -52,6 +54,21 @@ def test_unusual_choices_that_can_be_meant_are_accepted():
     flags = "--optimizer torch.optim.SGD --lr 5 --eval-data a/train.tokens --set 'inputs.heldout=[]'"
     result = dry_run(f"{PRETRAINING} {flags}")
     assert result.exit_code == 0, result.output
+
+
+@pytest.mark.not_quick
+def test_started_training_keeps_its_implausible_inputs_but_gets_no_new_implausible_value(monkeypatch):
+    write_inputs(Path.cwd())
+    recipe = write_recipe(Path.cwd(), "pretraining")
+    with monkeypatch.context() as patch:  # as a release without the check would have started it
+        patch.setattr(role_checks, "check_validation_files", lambda *_: None)
+        tokenmill(f"run {recipe} --run-dir run --set inputs.b=a.tokens --stop-at-step 2")
+
+    for flags in ("--ntasks 2", "--max-steps 8", "--lr 0.2"):
+        printed = tokenmill(f"resume run {flags} --dry-run")
+        assert "a new job would be refused: the validation files are also training files" in printed
+    assert "the learning rate 0.2 is far above the usual ones" in printed
+    assert "did you mean --lr 3e-4?" in tokenmill("resume run --lr 3e4 --dry-run", code=1)
 
 
 @pytest.mark.parametrize(

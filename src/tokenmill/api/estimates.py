@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import recipes, storage
+from tokenmill.api.changes import predict_continued_step
 from tokenmill.api.hardware import choose_hardware, with_run_hardware
 from tokenmill.api.options import print_warning
 from tokenmill.config import yaml_values
@@ -45,6 +46,7 @@ from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.flags.written import find_origin, is_overridden
 from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import (
+    STARTED_WARNING,
     check_job,
     estimate_import,
     estimate_job,
@@ -54,11 +56,13 @@ from tokenmill.recipes.role_checks import (
 from tokenmill.run_folder.files.checkpoint_index import list_steps
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, lay_out, source_of
+from tokenmill.run_folder.history import compare_inputs
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.reading import list_sibling_folders
 
 HardwareOption = Annotated[
     str,
@@ -352,15 +356,38 @@ def _check_unless_started(
 ) -> Findings:
     """Check a job's config, but turn an error into a warning if the job already has checkpoints.
 
-    The job has trained with this config, so a check that has become stricter must not stop it.
+    The job has trained with this config, so a check that has become stricter must not stop it. A job
+    that continues in a new folder, as with more steps, may keep the implausible values that it had.
     """
     try:
         return check_job(function, config, request)
-    except ConfigError as error:
-        if not list_steps(node.folder.at("progress")):
+    except ConfigError:
+        has_checkpoints = bool(list_steps(node.folder.at("progress")))
+        trained_configs = [config] if has_checkpoints else _read_continued_configs(type(config), node)
+        if not trained_configs:
             raise
-        warning = f"the job continues because it has checkpoints; a new job would be refused: {error.what}"
-        return Findings(warnings=(warning,))
+    try:
+        return check_job(function, config, request, trained_configs)
+    except ConfigError as error:
+        if not has_checkpoints:
+            raise
+        return Findings(warnings=(f"{STARTED_WARNING}: {error.what}",))
+
+
+def _read_continued_configs(cls: type, node: Node) -> list[Any]:
+    """Return the configs of a job's other folders that have checkpoints and the same inputs.
+
+    The list is empty if the job would not continue from another folder.
+    """
+    if not (node.job.branched_from or predict_continued_step(node)):
+        return []
+    return [
+        build(cls, folder.job.config, node.job.name)
+        for folder in list_sibling_folders(node.folder.url)
+        if list_steps(folder.at("progress"))
+        and folder.job.entry == node.job.entry
+        and not compare_inputs(folder.sources, node.sources)
+    ]
 
 
 def _read_raisable_memory(name: str) -> dict[str, int | None]:

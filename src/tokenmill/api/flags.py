@@ -76,7 +76,7 @@ def resolve_flags(
         elif wants_filling(flags):
             nodes = replace(nodes, allocation=_measure_allocation(executor, is_plan=is_plan))
         if nodes.allocation:
-            nodes = replace(nodes, node_range=read_node_range(placement))
+            nodes = replace(nodes, node_range=read_node_range(placement, is_submitted=not fills_header))
         if "time" in names and not executor.queues:
             print_warning(
                 "warning: --time is SLURM's time limit, and has no effect without SLURM. --partition NAME or "

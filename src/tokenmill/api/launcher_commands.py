@@ -24,6 +24,7 @@ from tokenmill.executors.waiting.launchers import (
     read_own_launcher,
     write_launcher,
 )
+from tokenmill.recipes.custom_filter import ORIGIN_SUFFIX
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.run_folder.files.paths import is_run
 
@@ -40,6 +41,8 @@ class CommandStart:
     """The recipe to load: the typed one, or the run's copy if the file was edited after the first start."""
     recipe_text: str = ""
     """The content of a recipe file that the job reads for the first time."""
+    recipe_url: str = ""
+    """The file that ``recipe_text`` was read from."""
 
 
 def identify_command(run_dir: str, words: Sequence[str], recipe: str = "") -> CommandStart:
@@ -60,7 +63,8 @@ def identify_command(run_dir: str, words: Sequence[str], recipe: str = "") -> Co
     recorded = launcher.commands if launcher else ()
     earlier = _find_earlier_start(command, recorded)
     if earlier is None:
-        return CommandStart(command=command, recipe=recipe, recipe_text=text)
+        recipe_url = recipes.find_recipe(recipe) if text else ""
+        return CommandStart(command=command, recipe=recipe, recipe_text=text, recipe_url=recipe_url)
 
     confirm_run(run_dir)  # the run's records name the code to run
     versions = {(other.words_digest, other.recipe_digest) for other in recorded}
@@ -124,7 +128,9 @@ def record_start(run_dir: str, start: CommandStart | None, *, is_detached: bool)
     elif start:
         commands.append(start.command)
     if start and start.recipe_text:
-        storage.write_atomic(_locate_copy(run_dir, start.command), start.recipe_text.encode())
+        copy_url = _locate_copy(run_dir, start.command)
+        storage.write_atomic(copy_url, start.recipe_text.encode())
+        storage.write_atomic(copy_url + ORIGIN_SUFFIX, start.recipe_url.encode())
     write_launcher(replace(launcher, commands=tuple(commands), is_detached=is_detached))
 
 

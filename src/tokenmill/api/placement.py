@@ -381,11 +381,13 @@ def read_header_nodes(placement: PlacementOptions, site: Site) -> list[Allocated
     return [AllocatedNode(gpus=wanted.gpus, memory_bytes=wanted.memory_bytes or 0)] * wanted.num_nodes
 
 
-def read_node_range(placement: PlacementOptions) -> tuple[int, int] | None:
+def read_node_range(placement: PlacementOptions, *, is_submitted: bool) -> tuple[int, int] | None:
     """Return the ends of the range of nodes that the batch script has asked SLURM for, if it has."""
     from tokenmill.backends.slurm.header import node_range  # deferred: a local run needs no SLURM code
 
-    return node_range.find_node_range(placement.batch_script or "", placement.sbatch_args or "")
+    return node_range.find_node_range(
+        placement.batch_script or "", placement.sbatch_args or "", is_submitted=is_submitted
+    )
 
 
 def load_gpu_site(placement: PlacementOptions) -> Site | None:

@@ -4,6 +4,7 @@ Commands such as ``status`` and ``logs`` get the queue and the state of jobs thr
 need not import the SLURM backend themselves.
 """
 
+import shutil
 from contextlib import AbstractContextManager
 
 from tokenmill import storage
@@ -13,6 +14,7 @@ from tokenmill.backends.slurm.commands.clusters import (
 )
 from tokenmill.backends.slurm.commands.launcher_jobs import cancel_launcher_job
 from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
+from tokenmill.errors import SubmissionError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import ReachesQueue
 from tokenmill.executors.launch import Executor
@@ -62,7 +64,10 @@ def queue_of(run_url: str) -> QueueAnswer:
 
 def list_waiting_launchers(run_url: str) -> list[QueuedJob]:
     """Return the users' own batch jobs that have driven a run, and wait in the queue to continue it."""
-    queue = queue_access().view_queue(lambda: launchers_of(run_url))
+    return _select_waiting_launchers(queue_access().view_queue(lambda: launchers_of(run_url)))
+
+
+def _select_waiting_launchers(queue: QueueAnswer) -> list[QueuedJob]:
     return [job for job in list_launcher_jobs(queue) if not job.is_running]
 
 
@@ -70,9 +75,13 @@ def cancel_waiting_launchers(run_url: str) -> list[QueuedJob]:
     """Cancel the jobs of ``list_waiting_launchers``, and return them.
 
     Raises:
-        SubmissionError: SLURM refuses, as it does for another user's job.
+        SubmissionError: SLURM does not answer, or it refuses, as it does for another user's job.
     """
-    jobs = list_waiting_launchers(run_url)
+    queue = queue_access().view_queue(lambda: launchers_of(run_url), timeout_seconds=None)
+    # A machine without SLURM's commands can still cancel a run that a batch job once drove.
+    if queue.submissions and queue.listed is None and shutil.which("squeue"):
+        raise SubmissionError("the scheduler is not responding", got="no list of the queued jobs")
+    jobs = _select_waiting_launchers(queue)
     for job in jobs:
         cancel_launcher_job(job)
     return jobs

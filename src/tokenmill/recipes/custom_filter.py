@@ -26,6 +26,8 @@ from tokenmill.recipes.draft import JobValues, RecipeDraft, read_mapping
 from tokenmill.recipes.run_documents import find_document_keys
 from tokenmill.run_folder.jobs.ports import is_built_in
 
+ORIGIN_SUFFIX = ".origin"
+"""The file ``COPY.origin`` beside a run's copy of a recipe holds the path of the original."""
 FILTER_JOB = "custom_filter"
 FILTER_BLOCKS = ("jobs", FILTER_JOB, "config", "blocks")
 """The key that ``--filter`` sets."""
@@ -191,7 +193,9 @@ def find_files_beside_recipe(draft: RecipeDraft) -> RecipeDraft:
     """Give each block ``lambda`` the path of its Python file, if that is found only beside the recipe."""
     if not storage.is_local(draft.place.source):
         return draft
-    folder = os.path.dirname(draft.place.source)
+    origin_url = draft.place.source + ORIGIN_SUFFIX
+    original = storage.read_text(origin_url) if os.path.isfile(origin_url) else draft.place.source
+    folder = os.path.dirname(original)
     for name, job in draft.jobs.items():
         for index, function in list_filter_functions(job).items():
             if located := _locate_in_folder(function, folder):

@@ -27,7 +27,7 @@ _MAX_USUAL_TUNING_RATE = 0.005
 """Ten times the largest rate that is usual with LoRA."""
 _MIN_USUAL_RATE = 1e-9
 _MIN_PUBLISHED_PARAMETERS = 100_000_000
-"""Smaller models are mostly toys, which bear larger learning rates."""
+"""Smaller models are mostly toys, which tolerate larger learning rates."""
 _MIN_SERIOUS_STEPS = 1000
 """Shorter runs are mostly trials of a recipe, which may well end during their warm-up."""
 _MAX_BATCH_TOKENS = 2**30

@@ -6,7 +6,7 @@ torch.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill.config.values import unknown
@@ -22,14 +22,24 @@ from tokenmill.executors.planning.estimate import (
 )
 from tokenmill.recipes.plausibility import check_plausibility, check_validation_files, has_limits
 from tokenmill.run_folder.jobs.job import Job
-from tokenmill.run_folder.jobs.ports import ONLY, ROLES, entry_name, ports_of, role_of, role_of_entry
+from tokenmill.run_folder.jobs.ports import (
+    ONLY,
+    ROLES,
+    EntryRole,
+    entry_name,
+    ports_of,
+    role_of,
+    role_of_entry,
+)
 
 _IN_PLACE_DIVISOR = 100
 """The ratio of a model's size to the estimated disk use of an import that leaves the weights in place.
 
 Such an import writes only its index, the tokenizer, vectors and the few reordered matrices.
 """
+STARTED_WARNING = "the job continues because it has checkpoints; a new job would be refused"
 _Entry = Callable[..., None]
+_PlausibilityCheck = Callable[[EntryRole, object, EstimateRequest], list[str] | None]
 
 
 def is_planned(function: _Entry) -> bool:
@@ -38,8 +48,13 @@ def is_planned(function: _Entry) -> bool:
     return bool(role.name in ROLES or has_limits(role) or checker_of(function) or estimator_of(function))
 
 
-def check_job(function: _Entry, config: Any, request: EstimateRequest) -> Findings:
+def check_job(
+    function: _Entry, config: Any, request: EstimateRequest, trained_configs: Sequence[Any] = ()
+) -> Findings:
     """Check a job against its inputs, with the checker of its entry or else that of its role.
+
+    ``trained_configs`` are the configs with which the job has already trained on the same inputs. An
+    implausible value that one of them has too gets only a warning.
 
     Raises:
         ConfigError: the job does not fit its inputs, or the role names a field or an input that is not there.
@@ -48,10 +63,36 @@ def check_job(function: _Entry, config: Any, request: EstimateRequest) -> Findin
     _check_passed_inputs(function, config)
     if not checker_of(function):
         _refuse_unnamed_training(function, options)
-    warnings = check_plausibility(role_of(function), options, request)
+    role = role_of(function)
+    trained = [_options_of(function, trained_config) for trained_config in trained_configs]
+    warnings = _check_unless_trained(check_plausibility, role, options, request, trained)
     findings = _run_checker(function, config, options, request)
-    check_validation_files(role_of(function), options, request)
+    warnings += _check_unless_trained(check_validation_files, role, options, request, trained)
     return dataclasses.replace(findings, warnings=(*warnings, *findings.warnings))
+
+
+def _check_unless_trained(
+    check: _PlausibilityCheck,
+    role: EntryRole,
+    options: Any,
+    request: EstimateRequest,
+    trained_options: Sequence[Any],
+) -> list[str]:
+    """Return the warnings of a check. Its error becomes a warning if trained options get the same error."""
+
+    def is_refused_alike(earlier_options: Any, error: ConfigError) -> bool:
+        try:
+            check(role, earlier_options, request)
+        except ConfigError as earlier_error:
+            return (earlier_error.where, earlier_error.got) == (error.where, error.got)
+        return False
+
+    try:
+        return check(role, options, request) or []
+    except ConfigError as error:
+        if not any(is_refused_alike(earlier_options, error) for earlier_options in trained_options):
+            raise
+        return [f"{STARTED_WARNING}: {error.what}"]
 
 
 def _run_checker(function: _Entry, config: Any, options: Any, request: EstimateRequest) -> Findings:

@@ -267,6 +267,7 @@ def _with_begun_length(trainer: TrainerConfig, task: Task, *, is_batch_chosen: b
 
     The chosen batch size depends on the number of ranks, and the steps and the warm-up depend on the batch
     size. None of them may change when the run moves to other ranks. A batch size that the user has set stays.
+    The batch size is chosen again only if a new ``microbatch_size`` does not divide the earlier one.
     """
     job_folder = JobFolder(task.job_url)
     if not is_job(job_folder.url):

@@ -3,6 +3,7 @@
 The tests use dry runs in a simulated SLURM allocation.
 """
 
+import json
 import re
 from pathlib import Path
 
@@ -107,6 +108,29 @@ def test_requeued_job_does_not_read_an_edited_recipe(monkeypatch, change, has_la
             tokenmill(command)
     assert steps == []
     assert folders_of("run")["train"].url == begun
+
+
+def test_copy_of_an_edited_recipe_finds_the_filter_beside_the_original(monkeypatch):
+    Path("project").mkdir()
+    Path("project/beside_rules.py").write_text("def judge(document):\n    return True\n")
+    Path("texts.jsonl").write_text('{"id": "a", "text": "a text"}\n')
+    blocks = [{"kind": "lambda", "function": "beside_rules.py:judge"}]
+    job = {
+        "entry": "tokenmill.data.pipeline.run",
+        "inputs": {"documents": "texts"},
+        "config": {"blocks": blocks},
+    }
+    recipe = Path("project/mine.yaml")
+    recipe.write_text(json.dumps({"name": "mine", "inputs": {"texts": "texts.jsonl"}, "jobs": {"keep": job}}))
+    command = f"run {recipe} --run-dir run"
+    tokenmill(command)
+    tokenmill("resume run")
+    begun = folders_of("run")["keep"].url
+
+    recipe.write_text("edited")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert "keeps the recipe that it had" in tokenmill(command)
+    assert folders_of("run")["keep"].url == begun
 
 
 @pytest.mark.slow

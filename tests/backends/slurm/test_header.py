@@ -156,6 +156,10 @@ def test_lines_that_have_no_effect_are_named(cluster):
     [
         ("-N2", "srun --label \\\n  tokenmill run sft", "once for each task"),
         ("-N2", "srun -N1 -n1 tokenmill run sft  # not: srun tokenmill run", ""),
+        ("-N2", "srun -N1 tokenmill run sft", ""),
+        ("-N2|--ntasks-per-node=4", "srun -N1 venv/bin/tokenmill resume run", "once for each task"),
+        ("-N2", "srun --container-name=tokenmill python check.py", ""),
+        ("-N2", "srun conda run -n tokenmill python check.py", ""),
         ("-N2", "srun torchrun --no-python tokenmill run sft", ""),
         ("--array=0-3", "tokenmill run sft", "would drive the same run"),
         ("--array=0-3%1", "tokenmill run sft", ""),

@@ -2,15 +2,17 @@
 
 import os
 import shutil
+import signal
 import sys
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
-from tokenmill.backends.slurm.commands import launcher_jobs, queue_view
+from tokenmill.backends.slurm.commands import launcher_jobs, outcome, queue_view
 from tokenmill.backends.slurm.commands.awaited_runs import AwaitedRun, poll_run
 from tokenmill.cli import app
+from tokenmill.errors import SubmissionError
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage.sharing import user_name
 
@@ -70,6 +72,33 @@ def test_status_explain_and_cancel_know_a_requeued_batch_job(job):
     assert job.fields["JobState"] == "PENDING"
     invoke("cancel", "run")
     assert job.fields["JobState"] == "CANCELLED"
+
+
+def test_cancel_waits_for_a_slow_queue_and_reports_a_silent_one(job, monkeypatch):
+    def answer(command, timeout_seconds=None):
+        if is_silent or timeout_seconds:
+            raise SubmissionError("squeue did not answer", tag="no_answer")
+        return job.answer(command)
+
+    monkeypatch.setattr(queue_view, "run_client", answer)
+    monkeypatch.setattr(shutil, "which", lambda name: name)
+    is_silent = True
+    assert "the scheduler is not responding" in invoke("cancel", "run")
+    is_silent = False
+    invoke("cancel", "run")
+    assert job.fields["JobState"] == "CANCELLED"
+
+
+@pytest.mark.parametrize(("num_restarts", "minutes"), [(0, 2), (3, 16), (50, 60)])
+def test_outcome_job_of_an_active_run_waits_longer_after_each_requeue(monkeypatch, num_restarts, minutes):
+    commands = []
+    monkeypatch.setenv("SLURM_JOB_ID", "12")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", str(num_restarts))
+    monkeypatch.setattr(outcome, "poll_run", lambda _: AwaitedRun("active"))
+    monkeypatch.setattr(outcome, "run_client", lambda command: commands.append(" ".join(command)))
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    assert outcome.report_outcome("run") == 1
+    assert commands == ["scontrol requeue 12", f"scontrol update JobId=12 StartTime=now+{minutes}minutes"]
 
 
 def test_run_stays_cancelled_if_its_batch_job_has_already_started_again(job, monkeypatch):

@@ -110,3 +110,4 @@ def test_command_line_of_sbatch_overrides_the_range_in_the_header(
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setattr(node_range, "run_client", lambda *_, **__: f"{submit_line}\n")
     assert node_range.find_node_range(str(tmp_path / "a.sbatch"), "") == expected
+    assert node_range.find_node_range(str(tmp_path / "a.sbatch"), "", is_submitted=False) == (2, 4)

@@ -244,9 +244,8 @@ class Driver:
         # Parents come first and new launches join `live`, so a child can be queued in its parent's tick.
         busy = []
         for name, node in self.nodes.items():
-            if (
-                node.job.kind.role == FOLLOWING_ROLE
-            ):  # it is never launched, and only keeps the driver ticking
+            # A job that follows a training is never launched, and only keeps the driver ticking.
+            if node.job.kind.role == FOLLOWING_ROLE:
                 is_busy = self.awaits_checkpoint() and not any(map(self._has_failed, self.nodes))
             else:
                 is_busy = self._advance(name, live)

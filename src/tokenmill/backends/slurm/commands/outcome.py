@@ -10,15 +10,19 @@ jobs, and each new controller moves it behind itself. It thus starts when nothin
 """
 
 import contextlib
+import signal
 import sys
-import time
 
 from tokenmill.backends.slurm.commands.awaited_runs import poll_run
-from tokenmill.backends.slurm.commands.client import COMMAND_SECONDS, run_client
+from tokenmill.backends.slurm.commands.client import run_client
 from tokenmill.backends.slurm.commands.queue_view import QueueView
 from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError
+from tokenmill.executors.waiting.launchers import count_restarts
 from tokenmill.executors.waiting.submissions import list_outcome_jobs
+
+_FIRST_DELAY_MINUTES = 2
+_MAX_DELAY_MINUTES = 60
 
 
 def find_outcome_job(run_url: str) -> str:
@@ -46,9 +50,19 @@ def report_outcome(run_url: str) -> int:
     state = poll_run(run_url).state
     print(f"the run {run_url} is {state}", flush=True)
     if state == "active":  # for example, a driver in a terminal has taken the run over
-        run_client(["scontrol", "requeue", variable("SLURM_JOB_ID")])
-        time.sleep(COMMAND_SECONDS)  # SLURM ends this process meanwhile
-    return 0 if state == "complete" else 1
+        _requeue_with_delay()
+    return 0 if state == "complete" else 1  # SLURM ignores the exit code of a job that it has requeued
+
+
+def _requeue_with_delay() -> None:
+    """Requeue this job, with a delay that doubles each time, since every start takes an allocation."""
+    job_id = variable("SLURM_JOB_ID")
+    delay_minutes = min(_FIRST_DELAY_MINUTES * 2 ** count_restarts(), _MAX_DELAY_MINUTES)
+    # Only a pending job takes a start time, so this process must outlive the signal of the requeue.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    run_client(["scontrol", "requeue", job_id])
+    with contextlib.suppress(SubmissionError):  # the job then starts again after SLURM's own short delay
+        run_client(["scontrol", "update", f"JobId={job_id}", f"StartTime=now+{delay_minutes}minutes"])
 
 
 if __name__ == "__main__":

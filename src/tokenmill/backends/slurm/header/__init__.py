@@ -6,6 +6,6 @@
 
 A dry run with ``--batch-script FILE`` plans for the ``PlannedAllocation``, and checks the paths in the
 header. ``mistakes`` finds the lines that sbatch accepts, but that cannot be meant. The SLURM executor uses
-``trial`` for the scripts that it writes itself. ``node_range`` finds the
-range of nodes that a running script has asked for.
+``trial`` for the scripts that it writes itself. ``node_range`` finds the range of nodes that a running script
+has asked for.
 """

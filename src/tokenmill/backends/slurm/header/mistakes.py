@@ -14,10 +14,12 @@ from tokenmill.backends.slurm.header.request import NodeRequest
 from tokenmill.errors import ConfigError
 from tokenmill.executors.refusals import RunCheck
 
-_DRIVER = r"\btokenmill\s+(?!status|logs|explain|report|doctor|--)\S"
+_DRIVER = r"(?<![\w=.-])tokenmill\s+(?:run|resume|repeat|map|submit|evaluate|datatrove|fetch|drive)(?!\S)"
+"""A command that drives a run. The name alone may also be that of a container or an environment."""
 _DRIVER_UNDER_SRUN = re.compile(rf"^\s*(?:exec\s+)?srun\s(.*?){_DRIVER}(.*)$", re.MULTILINE)
 _DRIVER_IN_BACKGROUND = re.compile(rf"^.*{_DRIVER}.*[^&>]&\s*$", re.MULTILINE)
 _ONE_TASK = re.compile(r"(?:-n|--ntasks)[= ]*1\s")
+_ONE_NODE = re.compile(r"(?<!\S)(?:-N|--nodes)[= ]*1(?:-1)?\s")
 _NOTICE_SIGNALS = ("USR1", "USR2", "10", "12")
 _MIN_BYTES_PER_GPU = 2**29
 """Less host memory than importing torch with CUDA takes."""
@@ -60,9 +62,11 @@ def _read_commands(path: str) -> str:
 
 def _find_copies_of_srun(header: BatchHeader, request: NodeRequest, commands: str) -> ConfigError | None:
     counts = [header.read("ntasks"), header.read("ntasks-per-node")]
-    has_several_tasks = request.num_nodes > 1 or any(int(count or 1) > 1 for count in counts)
+    counts_several_tasks = any(int(count or 1) > 1 for count in counts)
     for match in _DRIVER_UNDER_SRUN.finditer(commands):
         srun_options, arguments = match.groups()
+        has_several_nodes = request.num_nodes > 1 and not _ONE_NODE.search(srun_options)
+        has_several_tasks = counts_several_tasks or has_several_nodes
         asks_for_tasks = re.search(r"(?:-n|--ntasks(?:-per-node)?)[= ]*(?:[2-9]|\d\d)", srun_options)
         is_single = _ONE_TASK.search(srun_options) or not (has_several_tasks or asks_for_tasks)
         # Under torchrun or MPI each copy is a rank, and a shell may give each copy other arguments.

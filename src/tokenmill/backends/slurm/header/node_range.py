@@ -17,14 +17,17 @@ _NODES_OPTION = re.compile(r"\s(?:--nodes[= ]|-N ?)(\S+)")
 _QUERY_SECONDS = 10.0
 
 
-def find_node_range(batch_script: str, sbatch_args: str) -> tuple[int, int] | None:
+def find_node_range(
+    batch_script: str, sbatch_args: str, *, is_submitted: bool = True
+) -> tuple[int, int] | None:
     """Return the ends of the range, or None if the job asks for one number of nodes or that is unknown.
 
     Args:
         batch_script: path of the script, or "" if it is unknown.
         sbatch_args: in a dry run, the arguments that sbatch would get before the script.
+        is_submitted: False in a dry run that plans for the script, and not for the job that it runs in.
     """
-    nodes = _query_typed_nodes()
+    nodes = _query_typed_nodes() if is_submitted else ""
     if not nodes and batch_script:
         # A dry run reports a faulty script elsewhere, and a running job may no longer find its script.
         with contextlib.suppress(ConfigError):
