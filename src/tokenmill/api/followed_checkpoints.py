@@ -81,7 +81,7 @@ def find_trainings(
     if not trainings:
         raise InputError(
             "there is no training to follow",
-            where="--follow",
+            where="the run to follow",
             expected="a run with a training job, as RUN or RUN:JOB",
             got=", ".join(places.values()),
             fix="start the training first, for example with --detach, and name its run folder",

@@ -141,7 +141,7 @@ def _cancel_launchers(run_url: str) -> None:
         jobs = cancel_waiting_launchers(run_url)
     except SubmissionError as error:
         raise JobError(
-            "the run is cancelled, but its batch job is still in the queue, and will fail when it starts",
+            "the run is cancelled, but its batch job may still be in the queue, and will fail if it starts",
             where=run_url,
             got=f"{error.what}: {error.got}",
             fix=f"its owner can remove it with tokenmill cancel {shlex.quote(run_url)}",
