@@ -28,13 +28,12 @@ from tokenmill.api.used_weights import print_origin
 from tokenmill.config.values import Place, plain, unknown
 from tokenmill.config.yaml_values import Override, Values, parse_overrides, parse_yaml
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation import following
 from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.executors.references.checkpoint_names import ALL, expand_all, open_history, parse_step_name
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint.sender import check_endpoint
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
-from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
+from tokenmill.recipes.benchmarks_config import COMMAND, FOLLOWING_ENTRY, RANKING_JOB, job_name
 from tokenmill.recipes.for_run import load_evaluation
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.run_folder.jobs.job import Recipe
@@ -155,7 +154,7 @@ def _load_following(
         "benchmarks": section,
         "overrides": [str(override) for override in options.overrides or ()],
     }
-    job: dict[str, Any] = {"entry": following.ENTRY, "config": config, "sharding": {"mode": "whole"}}
+    job: dict[str, Any] = {"entry": FOLLOWING_ENTRY, "config": config, "sharding": {"mode": "whole"}}
     job["allow_modules"] = options.allow_modules or []
     mapping = {"name": "evaluate", "inputs": {}, "jobs": {"follow": job}}
     return recipe_of_values(Values(mapping, Place(COMMAND)))

@@ -18,7 +18,6 @@ from tokenmill.executors.planning.shrinking import SkipSmokeTest
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
-ENTRY = "tokenmill.evaluation.following.run"
 STAND_IN = ("the first checkpoint",)
 """The ``models`` of a job that takes the place of the training, while the options are checked in advance."""
 

@@ -18,6 +18,8 @@ COMMAND = "tokenmill evaluate"
 
 Errors in that recipe suggest flags instead of ``--set``.
 """
+FOLLOWING_ENTRY = "tokenmill.evaluation.following.run"
+"""The entry of the job that lists the checkpoints which ``evaluate --follow`` has taken."""
 RANKING_JOB = "leaderboard"
 CLEAN_SCORES_JOB = "clean-scores"
 TRAINING_DATA_JOB = "list-training-data"
