@@ -335,6 +335,23 @@ def test_map_refuses_old_results_after_an_edit_of_a_file_that_a_native_library_r
 
 
 @pytest.mark.not_quick
+def test_map_remembers_the_files_of_a_native_reader_across_a_call_with_other_items():
+    pyarrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+
+    def count(name):
+        return len(parquet.read_table(f"tab/{name}.parquet"))
+
+    Path("tab").mkdir()
+    for name in "ab":
+        parquet.write_table(pyarrow.table({"x": [1]}), f"tab/{name}.parquet")
+    assert run_map(count, ["a"]) == run_map(count, ["b"]) == [1]
+    parquet.write_table(pyarrow.table({"x": range(10)}), "tab/a.parquet")
+    with pytest.raises(InputChangedError, match=r"a\.parquet"):
+        run_map(count, ["a", "b"])
+
+
+@pytest.mark.not_quick
 def test_map_refuses_old_results_after_a_file_of_a_native_reader_is_added_or_deleted():
     pyarrow = pytest.importorskip("pyarrow")
     parquet = pytest.importorskip("pyarrow.parquet")

@@ -122,7 +122,9 @@ def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOpt
     current = _with_newest_keys(first_call, stored_keys, needs_results=options.keeps_old)
     results = _Results(current, record)
     if not results.versions:
-        record.forget_data_files()
+        # The files of path templates stay, since the items of earlier calls have read them.
+        for path in call.surroundings.data_files:
+            record.data_files.pop(path, None)
         return current
 
     other_changes = record.list_changes(

@@ -158,16 +158,12 @@ class SurroundingsRecord:
             f"the package {name} was {old}, is {now.packages[name]}" for name, old in changed if name in used
         ]
 
-    def forget_data_files(self) -> None:
-        """Drop the checksums of the data files, since the call reuses no result that depends on them."""
-        self.data_files = {}
-
     def start_generation(self, now: Surroundings) -> None:
         """Begin again with the current surroundings, under which no item has a result."""
         self.generation += 1
         self.working_dir = now.working_dir
         self.packages = dict(now.packages)
-        self.forget_data_files()
+        self.data_files = {}
 
     def add_call(self, now: Surroundings, job_digest: str, *, has_results: bool) -> None:
         """Note that a job is about to run items in the current surroundings."""

@@ -57,6 +57,7 @@ def test_personal_data_in_other_columns_is_replaced(given, wanted):
         ("hotel_tel=", "4157362996"),
         ("home_fax_", "4157362996"),
         ("homeFax=", "4157362996"),
+        ("/contact-john-phone-", "4157362996"),
         ("Tel-", "(415) 736-2996"),
         ("a=1&homePhone=", "415.736.2996"),
     ],

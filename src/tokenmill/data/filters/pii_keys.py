@@ -44,10 +44,10 @@ _END_OF_NAME = re.compile(r"[A-Za-z_]")
 _FALSE_LABEL = re.compile(
     r"(?:(?:(?<![a-z])i|smart|head|ear|micro)phone=\(?(?!0|\d{10})\d+"
     r"|mobile=20[0-3]\d(?:0[1-9]|1[0-2])[0-3]\d"
-    r"|/(?:[a-z\d]+-){2,}(?:phone|mobile)-[1-9]\d+)\Z",
+    r"|/(?:[a-z\d]+-){2,}(?:phone|mobile)-(?:20[0-3]\d(?:0[1-9]|1[0-2])|1[5-9])\d+)\Z",
     re.I,
 )
-"""Matches a device with its code, ``mobile=`` with a date, and the address of an article with its id."""
+"""Matches a device with its code, ``mobile=`` with a date, and an article's address with a date or time."""
 _MAX_SLUG_LENGTH = 120
 _GROUPED_PHONE = re.compile(r"(?=\d{1,5}\D)(?:\d\D{0,2}){9,}")
 
