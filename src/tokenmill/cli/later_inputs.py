@@ -106,8 +106,8 @@ class LaterInputs:
             InputError: another input does not exist.
         """
         later = [*self.missing, *self.unfinished]
-        overrides = [*self._overrides, *self._hide_unfinished_runs()]
-        overrides = with_budget_hardware(self._recipe, overrides, placement, hardware)
+        given = [*self._overrides, *self._hide_unfinished_runs()]
+        overrides = with_budget_hardware(self._recipe, given, placement, hardware)
         recipe = with_placed_hardware(load_for_estimate(self._recipe, overrides), placement)
         _check_other_inputs(self._draft, later)
         recipe, fitted = fit_recipe(recipe, self._recipe, self._run_dir, hardware, overrides)

@@ -106,7 +106,7 @@ def _read_members(value: object) -> Mapping[Any, object]:
 
 def _group_texts(namespaces: Iterable[Mapping[Any, object]]) -> dict[str, list[str]]:
     """Return the strings and paths that each name has in some namespace, alone or in a small container."""
-    texts = defaultdict(list)
+    texts: dict[str, list[str]] = defaultdict(list)
     for namespace in namespaces:
         for name, value in namespace.items():
             if type(name) is str:

@@ -54,8 +54,8 @@ def list_templates(
     """
     nodes = [node for function in functions for node in ast.walk(function)]
     templates = _Templates(nodes, members)
-    for name, texts in variables.items():
-        templates.assign(name, ast.List([ast.Constant(text) for text in texts]))
+    for name, values in variables.items():
+        templates.assign(name, ast.List([ast.Constant(text) for text in values]))
     for name, value in (*_list_parameters(functions, nodes, bound_names), *_list_other_assignments(nodes)):
         templates.assign(name, value)
 
@@ -130,9 +130,8 @@ class _Templates(SourceTexts):
             templates = [
                 template if FIELD.sub("", template).strip(COMPUTED) else COMPUTED for template in templates
             ]
-        return list(dict.fromkeys(re.sub(f"{COMPUTED}+", COMPUTED, template) for template in templates)) or [
-            COMPUTED
-        ]
+        distinct = dict.fromkeys(re.sub(f"{COMPUTED}+", COMPUTED, template) for template in templates)
+        return list(distinct) or [COMPUTED]
 
     def _evaluate_form(self, node: ast.expr, depth: int) -> list[str]:
         match node:
