@@ -45,7 +45,7 @@ def test_type_stub_declares_the_same_public_objects_as_the_package():
     declared = {}
     exec(stub, declared)
     assert declared["__all__"] == tokenmill.__all__
-    assert sum(isinstance(node, ast.ImportFrom) and len(node.names) for node in ast.parse(stub).body) == 17
+    assert sum(isinstance(node, ast.ImportFrom) and len(node.names) for node in ast.parse(stub).body) == 18
     for name in [*tokenmill.__all__, "map", "submitit", "AutoExecutor"]:
         assert getattr(tokenmill, name) is declared[name]
         assert name in dir(tokenmill)

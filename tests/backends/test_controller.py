@@ -49,6 +49,12 @@ def prepare(folder: Path, run: Path, **recipe: Any) -> Path:
     return site
 
 
+def list_controller_logs(run: Path) -> list[Path]:
+    """Return the logs of a run's controllers, without that of the job which only reports the outcome."""
+    logs = run.glob("controllers/*/*.out")
+    return [log for log in logs if storage.read_json(str(log.with_name("intent.json")))["kind"] != "outcome"]
+
+
 def wait_for(run: Path, state: str, seconds: float = 60) -> None:
     deadline = time.monotonic() + seconds
     while {status.state for status in recipe_status(str(run))} != {state}:
@@ -113,14 +119,14 @@ class Gates:
         site = prepare(text_folder, run, shards=6, tasks=2, fail_on="line 0 000")
         invoke("resume", str(run), "--executor", "slurm", "--site", str(site), "--controller", "gate")
         deadline = time.monotonic() + 60
-        while not list(run.glob("controllers/*/*.out")) or not (run / "report.html").exists():
+        while not list_controller_logs(run) or not (run / "report.html").exists():
             assert time.monotonic() < deadline
             time.sleep(0.2)
         wanted = "upper: 1 of 6 shards failed"
-        while not any(wanted in path.read_text() for path in run.glob("controllers/*/*.out")):
-            assert time.monotonic() < deadline, [p.read_text() for p in run.glob("controllers/*/*.out")]
+        while not any(wanted in path.read_text() for path in list_controller_logs(run)):
+            assert time.monotonic() < deadline, [p.read_text() for p in list_controller_logs(run)]
             time.sleep(0.2)
-        assert len(list(run.glob("controllers/*/*.out"))) <= 2
+        assert len(list_controller_logs(run)) <= 2
 
 
 class TestFakeSlurm(Gates):
@@ -141,7 +147,7 @@ class TestRealSlurm(Gates):
             assert time.monotonic() < deadline, "the controller job did not start"
             time.sleep(0.02)
         os.kill(storage.read_json(str(run / "driver.json"))["pid"], 9)
-        while not (run / "report.json").exists() or len(list(run.glob("controllers/*/*.out"))) < 2:
+        while not (run / "report.json").exists() or len(list_controller_logs(run)) < 2:
             assert time.monotonic() < deadline, "no standby took over"
             time.sleep(0.1)
         wait_for(run, "complete")
@@ -163,4 +169,4 @@ class TestRealSlurm(Gates):
         os.kill(first["pid"], 10)  # USR1: as SLURM does before the time limit
         wait_for(run, "complete")
         assert outputs(run) == outputs(tmp_path / "reference")
-        assert len(list(run.glob("controllers/*/*.out"))) == 2, "no standby has started"
+        assert len(list_controller_logs(run)) == 2, "no standby has started"

@@ -144,7 +144,7 @@ def submit(scripts: Sequence[str], *options: str) -> str:
     try:
         for script in scripts:
             # A segment waits for the one before it, whose id a plan does not know.
-            text = re.sub(r"ID_OF_[\w-]+", ids[-1], script) if ids else script
+            text = re.sub(r"ID_OF_[\w.-]+", ids[-1], script) if ids else script
             command = ["sbatch", "--parsable", "--begin=now+1day", *options]
             done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
             if done.returncode:

@@ -112,8 +112,10 @@ def test_queued_jobs_use_the_frozen_code_after_the_checkout_is_edited_or_deleted
     Path("go").touch()
 
     # Wait until the gate has left the queue. The run completed with the old code.
-    [receipt] = Path("run/controllers").glob("*/receipt.json")
-    gate = re.search(r"\d+", receipt.read_text())[0]
+    [intent] = (
+        path for path in Path("run/controllers").glob("*/intent.json") if '"gate"' in path.read_text()
+    )
+    gate = re.search(r"\d+", intent.with_name("receipt.json").read_text())[0]
     while subprocess.run(["squeue", "-h", "-j", gate], capture_output=True, check=False).stdout:
         time.sleep(0.2)
     assert {status.state for status in recipe_status("run")} == {"complete"}
