@@ -226,7 +226,8 @@ def test_planned_sft_time_includes_chat_template_tokens_and_validation():
         printed = CliRunner().invoke(app, ["plan", "sft", "--json", *options]).stdout
         return json.loads(printed)["summary"]["longest_seconds"]
 
-    validated = estimate("eval_data=rows.jsonl", "heldout_examples=40", "heldout_every_steps=1")
+    Path("held.jsonl").write_bytes(Path("rows.jsonl").read_bytes())
+    validated = estimate("eval_data=held.jsonl", "heldout_examples=40", "heldout_every_steps=1")
     assert estimate("as_chat=false") < estimate() < validated
 
 

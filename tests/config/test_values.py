@@ -90,7 +90,7 @@ def test_worker_config_builder_rejects_the_same_values_as_the_yaml_builder(mappi
 def test_worker_and_yaml_config_builders_agree_on_all_shipped_recipes(tmp_path):
     (tmp_path / "input").write_text("x")
     for path in sorted((CONFIGS / "recipes").glob("*.yaml")):
-        inputs = yaml_values.load_yaml(str(path)).mapping["inputs"]
+        inputs = yaml_values.load_yaml(str(path)).mapping.get("inputs", {})
         given = [f"inputs.{name}={tmp_path / 'input'}" for name in inputs]
         recipe = recipes.load_recipe(str(path), given, need_inputs=False)
         for job in recipe.jobs:

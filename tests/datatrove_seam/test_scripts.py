@@ -505,7 +505,8 @@ def test_datatrove_submission_cost_does_not_grow_with_earlier_submissions(fake_s
     for name in ("sbatch", "squeue", "scontrol", "/jobs/", "/run.json", "/report"):
         assert sum(name in each for each in used[2]) == sum(name in each for each in used[3]), name
     assert len(list(Path("runs/script").glob("jobs/*/submissions/*/receipt0.json"))) == 8
-    assert len(list(Path("runs/script/controllers").iterdir())) == 1
+    intents = Path("runs/script/controllers").glob("*/intent.json")
+    assert sorted(json.loads(path.read_text())["kind"] for path in intents) == ["gate", "outcome"]
 
 
 def test_local_executors_share_a_fork_server_and_leave_finished_jobs_alone():

@@ -152,7 +152,7 @@ def test_scores_of_intermediate_checkpoints_are_labelled_with_their_step(copy, r
 def test_task_metric_is_plotted_and_the_experiment_table_shows_the_best_kept_step(runs, rows, tmp_path):
     folder = tmp_path / "served/tuned"
     tuning = {"model": str(runs / "first"), "data": rows, "keep_best": True, **TUNING}
-    tuning["lr"] = 10.0  # so high that the last step is far from the best
+    tuning["lr"] = 1.0  # so high that the last step is far from the best
     items = write_quiz(tmp_path / "exam.jsonl", 7)
     records = tokenmill.run("sft", folder, tasks=items, **tuning).metrics("sft")
     metric = "evaluation/exam/accuracy_per_character"
