@@ -16,7 +16,7 @@ from tools.lib.long_run import write_recipe
 def queue(*states: str) -> list[QueuedJob]:
     jobs = [("job", "RUNNING"), *(("train", state) for state in states)]
     return [
-        QueuedJob(id="1", name=f"tm-{name}-0-c0", state=state, batch_host="n1", used_minutes=0)
+        QueuedJob(id="1", name=f"run.{name}-0-c0", state=state, batch_host="n1", used_minutes=0)
         for name, state in jobs
     ]
 

@@ -42,6 +42,7 @@ from tokenmill.executors.task_process import (
     install_secrets,
     log_to_stdout,
 )
+from tokenmill.executors.waiting.submissions import submission_of
 from tokenmill.run_folder.files.logs import uploading_logs
 from tokenmill.run_folder.files.paths import has_manifest, is_run
 from tokenmill.run_folder.files.versions import check_code
@@ -273,7 +274,7 @@ def _run_merges(folder: JobFolder, launch: str) -> None:
         slurm_launches = [
             queued.token
             for queued in launches_of(merge)
-            if merge.intent(queued.token).get("executor") == "slurm" and not queued.allocation
+            if submission_of(merge, queued.token) and not queued.allocation
         ]
         own_launch = Launch(token=new_token(), folder=merge, num_tasks=1)
         record_intent(own_launch, "local")

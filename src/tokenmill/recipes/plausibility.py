@@ -160,7 +160,8 @@ def _negate_exponent(value: float) -> str:
 
 def _check_limit(options: object, limit: _Limit, prefix: str) -> list[str]:
     value = _read_option(options, limit.key)
-    if not isinstance(value, int | float) or limit.min_usual <= value <= limit.max_usual:
+    # The value 0 turns an option off, or lets the job choose.
+    if not isinstance(value, int | float) or value == 0 or limit.min_usual <= value <= limit.max_usual:
         return []
     if value > limit.max_possible:
         raise ConfigError(

@@ -49,7 +49,7 @@ def test_rank_with_little_memory_saves_identical_checkpoint_without_copying_tens
 ) -> None:
     with mock.patch.object(checkpointer, "boxes_of", wraps=checkpointer.boxes_of) as boxes_of:
         one(tmp_path / "copied", inputs)
-        monkeypatch.setattr("tokenmill.training.training_state._COPY_SHARE", 1e-6)
+        monkeypatch.setattr("tokenmill.training.training_state.COPY_SHARE", 1e-6)
         one(tmp_path / "direct", inputs)
     assert [call.kwargs["copy"] for call in boxes_of.call_args_list] == [True] * 3 + [False] * 3
     assert files(tmp_path / "copied", 6) == files(tmp_path / "direct", 6)

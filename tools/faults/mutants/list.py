@@ -105,8 +105,8 @@ MUTANTS = (
     Mutant(
         name="the order of the data depends on the data parallel ranks",
         file="training/learner.py",
-        old="self._sample_offset + samples.first_sample + dp.rank * per_rank",
-        new="self._sample_offset + samples.first_sample * dp.size + dp.rank * per_rank",
+        old="deal_microbatches(self.samples_of(step), ",
+        new="deal_microbatches(self.samples_of(step * dp.size), ",
         tests=_parity("llama tied-dp"),
     ),
 )
