@@ -29,13 +29,13 @@ from tokenmill.training.tracking.target import check_destination, find_target
 
 TRAINER = {"preset": "test", "seq_len": 8, "batch_size": 2, "microbatch_size": 2, "num_steps": 12}
 TRAINER |= {"log_every_steps": 1, "checkpoint_every_steps": 4, "schedule": {"warmup_steps": 1}}
-TRAINER |= {"heldout_every_steps": 6, "compared_heldout": ["code"]}
+TRAINER |= {"heldout_input": "tokens", "heldout_every_steps": 6, "compared_heldout": ["code"]}
 TRAINER |= {"guard": {"spike_factor": 3, "spike_window_steps": 2}}
 
 
 @pytest.fixture
 def recipe(tmp_path, trained_model):
-    inputs = dict.fromkeys(("tokens", "heldout", "code"), "text")
+    inputs = dict.fromkeys(("tokens", "code"), "text")
     train = {"entry": "tokenmill.training.trainer.run", "layout": "gang", "inputs": inputs, "config": TRAINER}
     inputs = {"checkpoint": "train.checkpoint", "tokenizer": "tokenizer", "heldout": "text"}
     jobs = {
