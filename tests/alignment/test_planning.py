@@ -272,6 +272,7 @@ def test_missing_model_gives_no_memory_estimate_and_no_error():
         {"lora": {"rank": 4}},
         {"lora": {"rank": 2, "layers": ["query", "down"]}},
         {"lora": {"rank": 2, "experts": True}},
+        {"lora": {"rank": 2, "target_modules": ["layers.1.self_attn.q_proj", "down_proj"]}},
         {"lora": {"rank": 2, "experts": True, "layers": ["query", "router"]}},
     ],
 )

@@ -9,7 +9,7 @@ Every method trains the same kind of model in the same loop, on the distributed 
 package. The modules are:
 
 * ``preferences``: DPO and reward models. ``reinforcement``: PPO and GRPO.
-* ``model``, ``microbatches``, ``lora``, ``lora_experts``: the model that is trained.
+* ``model``, ``microbatches``, ``lora``, ``lora_experts``, ``target_modules``: the model that is trained.
 * ``loop``: the training loop. ``method``: the interface that the loop calls.
 * ``saver``, ``positions``: the saved training state and the position in the data.
 * ``offline``: training steps on stored answers. ``packed_batches``: their examples, packed as in TRL.

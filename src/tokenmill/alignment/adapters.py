@@ -55,6 +55,7 @@ from tokenmill.alignment.new_tokens import (
 )
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.stages import UNRECORDED, describe_merge
+from tokenmill.alignment.target_modules import check_targets, find_targets
 from tokenmill.alignment.weights import write_weights
 from tokenmill.config.values import added, unknown
 from tokenmill.errors import ConfigError, FormatError, InputError
@@ -150,16 +151,21 @@ def check_layers(config: TransformerConfig, lora: LoraConfig) -> tuple[str, ...]
         what = f"{config.whole.title} has no plain linear layer in its blocks that could take an adapter"
         raise ConfigError(what, where="lora", fix="--set jobs.JOB.config.lora=null")
     tensor_table(config)
+    warnings = []
+    adapted = {name for name, shape in matrices.items() if is_adapted(name, len(shape), lora.layers)}
+    if lora.target_modules:
+        warnings = check_targets(config, lora)
+        adapted = set(find_targets(config, lora))
     mixer = config.recurrent or config.attention_mixer
-    warnings = [
+    warnings += [
         f"PEFT cannot load an adapter on the layer {name} ({published}) of {mixer.title}, but merge-adapter "
         f"can. To use the adapter in PEFT, train with lora.layers=[{', '.join(mixer.lora_layers)}]"
         for name, published in mixer.refused_by_peft.items()
-        if name in (lora.layers or known)
+        if name in map(name_layer, adapted)
     ]
     if not lora.experts:
-        adapted = [shape for name, shape in matrices.items() if is_adapted(name, len(shape), lora.layers)]
-        warnings += _warn_of_frozen_experts(config, sum(map(math.prod, adapted)))
+        shapes = shapes_of(config)
+        warnings += _warn_of_frozen_experts(config, sum(math.prod(shapes[name]) for name in adapted))
     return tuple(warnings)
 
 
@@ -251,6 +257,9 @@ def build_adapter(
     # PEFT matches ``target_modules`` by the last part of a name, so use full names where that is ambiguous.
     # Experts and encoders reuse the names of other modules, and GPT-2 has two modules called c_proj.
     needs_full_names = config.experts is not None or config.is_whole or is_multimodal or is_transposed
+    # A last part would also stand for the modules of that name in the blocks that have no adapter.
+    endings = tuple(f".{name.rpartition('.')[2]}.weight" for name in ranks)
+    needs_full_names |= sum(name.endswith(endings) for name in tensor_table(config)) > len(ranks)
     higher_ranks = {module: rank for module, rank in ranks.items() if rank != lora.rank}
     options: dict[str, Any] = {
         "peft_type": "LORA",

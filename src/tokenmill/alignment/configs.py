@@ -9,6 +9,7 @@ on held-out rows.
 """
 
 import math
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal, Self
@@ -54,12 +55,18 @@ class LoraConfig:
     """The layers of each block that get adapters: query, key, value, output, gate, up, down.
 
     Empty: all layers, except the output layer of Mamba-2, on which PEFT refuses an adapter. With ``experts``,
-    the list may also name ``router``.
+    the list may also name ``router``. These names are the same in every model family.
+    """
+    target_modules: tuple[str, ...] = added(())
+    """The modules that get adapters, as in PEFT: ends of module names, regular expressions, or all-linear.
+
+    The names are those of the model in transformers, such as q_proj. Give either this or ``layers``.
     """
     experts: bool = added(False)
     """Also give every routed expert of a mixture of experts an adapter. QLoRA then quantizes them too.
 
-    The router and the shared expert's down matrix get adapters as well, unless ``layers`` leaves them out.
+    The router and the shared expert's down matrix get adapters as well, unless ``layers`` or
+    ``target_modules`` leaves them out.
     """
     merge: bool = measurement(True)
     """Also write a checkpoint with the adapters merged into the weights."""
@@ -78,6 +85,22 @@ class LoraConfig:
     def __post_init__(self) -> None:
         check_range(self, "rank", "alpha", above=0, finite=True)
         check_range(self, "dropout", at_least=0, below=1)
+        if self.layers and self.target_modules:
+            raise ConfigError(
+                "lora.layers and lora.target_modules both select the layers that get adapters",
+                where="lora.layers",
+                fix="--set lora.layers=[] or --set lora.target_modules=[]",
+            )
+        for pattern in self.target_modules:
+            try:
+                re.compile(pattern)
+            except re.error as error:
+                raise ConfigError(
+                    f"not a valid regular expression: {error}",
+                    where="lora.target_modules",
+                    got=pattern,
+                    fix="write .* for any text, as in '.*_proj'",
+                ) from error
         if self.experts and self.dropout:
             raise ConfigError(
                 "adapters on routed experts cannot have dropout, since PEFT could not load them",
@@ -390,6 +413,7 @@ class TuningConfig(ModelOptions, LoopOptions):
             work,
             lora_rank=lora.rank,
             lora_layers=lora.layers,
+            lora_target_modules=lora.target_modules,
             lora_saved=lora.modules_to_save,
             lora_experts=lora.experts,
         )

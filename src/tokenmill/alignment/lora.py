@@ -24,8 +24,10 @@ from tokenmill.kernels.jit import apply
 from tokenmill.kernels.packed_products import PackedWeight, pack, unpacked
 from tokenmill.kernels.sizes import BLOCK
 from tokenmill.models.checkpoint.tensor_files import Checkpoint
+from tokenmill.models.latent_attention import SharedLinear
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.lora_factors import add_product
+from tokenmill.models.per_layer import ReplicatedLinear
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout, Placement
@@ -36,6 +38,8 @@ if TYPE_CHECKING:
     from tokenmill.alignment.dropout import AdapterDropout
 
 
+LinearLayer = ColumnLinear | RowLinear | SharedLinear | ReplicatedLinear
+"""A layer that ``FrozenLinear`` can replace."""
 _MAX_READ_VALUES = 2**24
 """The matrices of experts are read and quantized in parts of about this many values."""
 
@@ -241,7 +245,7 @@ class FrozenLinear(FrozenMatrix):
 
     def __init__(
         self,
-        layer: ColumnLinear | RowLinear,
+        layer: LinearLayer,
         name: str,
         source: Checkpoint,
         layout: Layout,
@@ -254,8 +258,13 @@ class FrozenLinear(FrozenMatrix):
             layer.weight, place, f"{name}.weight", source, layout, nf4=nf4, is_deferred=is_deferred
         )
         self.is_row = isinstance(layer, RowLinear)
-        self.bias = layer.bias
+        self._is_sharded = isinstance(layer, ColumnLinear | RowLinear)
+        self.bias = layer.bias if isinstance(layer, ColumnLinear | RowLinear) else None
         self.placements = {**layer.placements, **self.placements}
+
+    def _place_replicated(self) -> Placement:
+        # If every rank has the whole matrix, both factors need the reductions that the matrix would need.
+        return super()._place_replicated() if self._is_sharded else self.place
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Apply the frozen matrix, the adapter and the bias."""
@@ -281,15 +290,29 @@ class _FrozenProduct(torch.autograd.Function):
 def with_default_layers(lora: LoraConfig, sizes: TransformerConfig) -> LoraConfig:
     """Fill in the default LoRA layers of a model with recurrent mixers, unless ``lora`` names layers."""
     mixer = sizes.recurrent
-    return lora if lora.layers or mixer is None else replace(lora, layers=mixer.lora_layers)
+    if lora.layers or lora.target_modules or mixer is None:
+        return lora
+    return replace(lora, layers=mixer.lora_layers)
 
 
-def adaptable_layers(model: nn.Module) -> dict[str, ColumnLinear | RowLinear]:
+def replicated_layers(model: nn.Module) -> dict[str, LinearLayer]:
+    """Return the linear layers that every tensor parallel rank has whole, by name.
+
+    They get adapters only by ``lora.target_modules``, and QLoRA does not quantize them.
+    """
+    return {
+        name: layer
+        for name, layer in model.named_modules()
+        if name.startswith(("layers.", "embed.")) and isinstance(layer, SharedLinear | ReplicatedLinear)
+    }
+
+
+def adaptable_layers(model: nn.Module) -> dict[str, LinearLayer]:
     """Return the linear layers of the model's blocks that can take an adapter, by name.
 
     The matrices of routers and routed experts are not layers; ``lora_experts`` handles them.
     """
-    layers = {
+    layers: dict[str, LinearLayer] = {
         name: layer
         for name, layer in model.named_modules()
         if name.startswith("layers.") and isinstance(layer, ColumnLinear | RowLinear)

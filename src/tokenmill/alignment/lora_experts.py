@@ -12,6 +12,7 @@ Every routed expert has its own adapter, which is sharded with the expert. Its g
 factor A, as in PEFT, where the two are one parameter.
 """
 
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -127,14 +128,14 @@ def list_expert_matrices(model: nn.Module) -> list[str]:
 
 
 def freeze_experts(
-    model: Transformer, source: Checkpoint, *, nf4: bool, is_deferred: bool
+    model: Transformer, names: Iterable[str], source: Checkpoint, *, nf4: bool, is_deferred: bool
 ) -> dict[str, FrozenMatrix]:
-    """Replace the matrices of the model's MoE layers by frozen modules, and return these by name.
+    """Replace matrices of the model's MoE layers by frozen modules, and return these by name.
 
-    The arguments are as in ``FrozenMatrix``.
+    ``names`` are among those of ``list_expert_matrices``. The other arguments are as in ``FrozenMatrix``.
     """
     frozen: dict[str, FrozenMatrix] = {}
-    for name in list_expert_matrices(model):
+    for name in names:
         owner_name, _, attribute = name.rpartition(".")
         owner: Any = model.get_submodule(owner_name)
         placeholder = getattr(owner, attribute)

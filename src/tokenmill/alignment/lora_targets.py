@@ -43,12 +43,10 @@ def select_matrices(pieces: Iterable[ParameterShard], *, has_experts: bool) -> I
             yield piece
 
 
-def count_factors(matrices: Iterable[ParameterShard], rank: int, layers: tuple[str, ...]) -> int:
-    """Count the parameters of the adapters on those matrices that ``layers`` selects."""
+def count_factors(matrices: Iterable[ParameterShard], rank: int) -> int:
+    """Count the parameters of the adapters on some matrices."""
     total = 0
     for matrix in matrices:
-        if not is_adapted(matrix.name, len(matrix.shape), layers):
-            continue
         *_, num_rows, num_columns = matrix.shape
         # An adapter on a matrix [m, n] has rank · (m + n) parameters. An expert's up uses the A of its gate.
         per_matrix = rank * (num_rows if matrix.name == "mlp.up" else num_rows + num_columns)

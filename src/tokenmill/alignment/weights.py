@@ -14,16 +14,19 @@ from torch import Tensor, nn
 
 from tokenmill import storage
 from tokenmill.alignment.configs import LoraConfig, ModelOptions
-from tokenmill.alignment.lora import FrozenLinear, FrozenMatrix, adaptable_layers
+from tokenmill.alignment.lora import FrozenLinear, FrozenMatrix, adaptable_layers, replicated_layers
 from tokenmill.alignment.lora_experts import (
     FrozenExperts,
     QuantizedExperts,
     freeze_experts,
+    list_expert_matrices,
     replace_parameter,
 )
 from tokenmill.alignment.lora_targets import is_adapted
+from tokenmill.alignment.target_modules import check_targets, find_targets
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
+from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.parameters import fill_buffers, placements, set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
@@ -95,15 +98,14 @@ def load_chunk(
         model.head = None
     fill_buffers(set_dtype(model, dtype), device)
     # With LoRA or NF4, replace the linear layers by frozen ones, which read their matrices themselves.
-    frozen: dict[str, FrozenMatrix] = {}
+    adapted = _list_adapted(model, source, role.lora) if role.lora else frozenset()
+    frozen: list[FrozenMatrix] = []
     if role.lora or options.nf4:
-        for name, layer in adaptable_layers(model).items():
-            frozen[name] = FrozenLinear(
-                layer, name, source, model.layout, nf4=options.nf4, is_deferred=groups is not None
-            )
-            model.set_submodule(name, frozen[name])
-    if options.quantizes_experts or (role.lora and role.lora.experts):
-        frozen |= freeze_experts(model, source, nf4=options.nf4, is_deferred=groups is not None)
+        frozen += _freeze_layers(model, source, adapted, nf4=options.nf4, is_deferred=groups is not None)
+    has_experts = options.quantizes_experts or bool(role.lora and role.lora.experts)
+    names = [name for name in list_expert_matrices(model) if has_experts or name in adapted]
+    nf4_experts = options.nf4 and has_experts
+    frozen += freeze_experts(model, names, source, nf4=nf4_experts, is_deferred=groups is not None).values()
     # Read the remaining tensors. Sharded parameters are read last, once all layers are in place.
     _read_buffers(model, source)
     if groups is None:
@@ -113,8 +115,8 @@ def load_chunk(
     saved = role.lora.saved_weights(is_tied=model.config.tied_embeddings) if role.lora else ()
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(role.learns and (not role.lora or name in saved))
-    for replaced in frozen.values():
-        if role.lora and is_adapted(replaced.matrix_name, replaced.weight.ndim, role.lora.layers):
+    for replaced in frozen:
+        if role.lora and replaced.matrix_name in adapted:
             replaced.add_adapter(role.lora, options.seed)
     if role.head != "tokens" and model.chunk.has_head:
         weight = _score_weight(source, role, options.seed).to(
@@ -125,6 +127,34 @@ def load_chunk(
         shard_parameters(model, placements(model), groups, functools.partial(_read_box, model, source))
     source.close()
     return model
+
+
+def _list_adapted(model: Transformer, source: Checkpoint, lora: LoraConfig) -> frozenset[str]:
+    """Return the names of the matrices that get adapters. They may include those of other chunks."""
+    if lora.target_modules:
+        is_multimodal = is_multimodal_decoder(source.state)
+        check_targets(model.config, lora, is_multimodal=is_multimodal)
+        return find_targets(model.config, lora, is_multimodal=is_multimodal)
+    names = [f"{name}.weight" for name in adaptable_layers(model)]
+    if lora.experts:
+        names += list_expert_matrices(model)
+    return frozenset(name for name in names if is_adapted(name, model.get_parameter(name).ndim, lora.layers))
+
+
+def _freeze_layers(
+    model: Transformer, source: Checkpoint, adapted: frozenset[str], *, nf4: bool, is_deferred: bool
+) -> list[FrozenMatrix]:
+    """Replace the linear layers by frozen ones, and return these. ``adapted`` is from ``_list_adapted``."""
+    sharded = adaptable_layers(model)
+    replicated = {
+        name: layer for name, layer in replicated_layers(model).items() if f"{name}.weight" in adapted
+    }
+    frozen: list[FrozenMatrix] = []
+    for name, layer in (sharded | replicated).items():
+        is_nf4 = nf4 and name in sharded
+        frozen.append(FrozenLinear(layer, name, source, model.layout, nf4=is_nf4, is_deferred=is_deferred))
+        model.set_submodule(name, frozen[-1])
+    return frozen
 
 
 def _read_buffers(model: Transformer, source: Checkpoint) -> None:

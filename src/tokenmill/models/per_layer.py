@@ -37,7 +37,7 @@ class PerLayerEmbedding(nn.Module):
         self._size = config.per_layer_size
         width = config.num_layers * config.per_layer_size
         self.embed = VocabularyEmbedding(config.vocab_size, width, layout)
-        self.projection = _ReplicatedLinear(config.hidden_size, width, layout)
+        self.projection = ReplicatedLinear(config.hidden_size, width, layout)
         self.norm = RMSNorm(self._size, config.norm_eps, layout)
 
     def forward(self, ids_bs: Tensor, x_bph: Tensor) -> Tensor:
@@ -74,7 +74,7 @@ class PerLayerInput(nn.Module):
         return added_bph
 
 
-class _ReplicatedLinear(nn.Module):
+class ReplicatedLinear(nn.Module):
     """A linear layer without bias, whose whole weight is on every tensor parallel rank."""
 
     def __init__(self, in_features: int, out_features: int, layout: Layout) -> None:
@@ -83,4 +83,5 @@ class _ReplicatedLinear(nn.Module):
         self.placements = {"weight": replicated((out_features, in_features), layout)}
 
     def forward(self, inputs: Tensor) -> Tensor:
+        """Map [..., in_features] to [..., out_features]."""
         return functional.linear(inputs, self.weight)

@@ -160,6 +160,8 @@ class _Embedding(VocabularyEmbedding):
         if self.per_layer is None:
             return x_bph, None
         per_layer = self.per_layer(ids_bs, x_bph)
+        if per_layer.requires_grad and not x_bph.requires_grad:  # the token embedding is frozen, as in LoRA
+            x_bph = x_bph.detach().requires_grad_()
         # The view makes the residual stream the last node that is created. Sharded weights are gathered when
         # the backward pass reaches it.
         return x_bph.view_as(x_bph), per_layer

@@ -51,6 +51,7 @@ VALUES = {
     "lora": {"rank": 2},
     "lora.layers": ["query"],
     "lora.modules_to_save": ["embed"],
+    "lora.target_modules": ["q_proj"],
     "loss": "ipo",
     "loss_type": "cispo",
     "losses": [{"kind": "small_ideas.SmallStates"}],

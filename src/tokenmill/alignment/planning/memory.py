@@ -14,10 +14,11 @@ dtype of at least float32 in which sums are made.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 
-from tokenmill.alignment.lora_targets import count_factors, is_quantized, select_matrices
+from tokenmill.alignment.lora_targets import count_factors, is_adapted, is_quantized, select_matrices
 from tokenmill.alignment.packing import packing_of
 from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.inference.generation.pages import MAX_ROWS, PAGE_SIZE
@@ -205,15 +206,30 @@ def num_learning(setup: Setup) -> int:
         if not work.lora_rank:
             total += sizes.num_parameters
             continue
-        matrices = select_matrices(_list_pieces(sizes), has_experts=work.lora_experts)
-        total += count_factors(matrices, work.lora_rank, work.lora_layers)
+        blocks = {layer: block_pieces(sizes, layer, tp=1, ep=1) for layer in range(sizes.num_layers)}
+        total += count_factors(_select_adapted(sizes, work, blocks), work.lora_rank)
         total += len(work.lora_saved) * sizes.vocab_size * sizes.hidden_size
     return total
 
 
-def _list_pieces(sizes: TransformerConfig) -> list[ParameterShard]:
-    """Return the unsharded parameters of all blocks."""
-    return [piece for layer in range(sizes.num_layers) for piece in block_pieces(sizes, layer, tp=1, ep=1)]
+def _select_adapted(
+    sizes: TransformerConfig, work: Work, blocks: Mapping[int, Iterable[ParameterShard]]
+) -> list[ParameterShard]:
+    """Return the matrices that get adapters, given the parameters of some blocks by the block's index."""
+    if not work.lora_target_modules:
+        matrices = select_matrices(chain.from_iterable(blocks.values()), has_experts=work.lora_experts)
+        return [matrix for matrix in matrices if is_adapted(matrix.name, len(matrix.shape), work.lora_layers)]
+    from tokenmill.alignment.configs import LoraConfig
+    from tokenmill.alignment.target_modules import find_targets  # it imports torch
+
+    lora = LoraConfig(target_modules=work.lora_target_modules, experts=work.lora_experts)
+    targets = find_targets(sizes, lora)
+    return [
+        piece
+        for layer, pieces in blocks.items()
+        for piece in pieces
+        if f"layers.{layer}.{piece.name}" in targets
+    ]
 
 
 def host_bytes(setup: Setup) -> int:
@@ -272,6 +288,7 @@ class _Stage:
         self._layer_of = {kind: layer for layer, kind in self._kinds.items()}
         matrices = {kind: self._list_matrices(layer) for kind, layer in self._layer_of.items()}
         self._matrices = [matrix for kind in self._kinds.values() for matrix in matrices[kind]]
+        self._adapted = self._list_adapted() if self._lora_rank else []
         self._largest_matrix_bytes = self._short * max((matrix.size for matrix in self._matrices), default=0)
         self._unsharded_bytes = self.layout.count_states(
             map(self._weights_of, self._chunks), "none"
@@ -284,6 +301,15 @@ class _Stage:
         has_experts = (self._is_nf4 and setup.nf4_experts) or (self.held.learns and setup.work.lora_experts)
         pieces = block_pieces(self._sizes, layer, tp=self._mesh.tp, ep=self._mesh.ep)
         return list(select_matrices(pieces, has_experts=has_experts))
+
+    def _list_adapted(self) -> list[ParameterShard]:
+        """Return this rank's shards of the matrices that get adapters."""
+        pieces = {
+            kind: list(block_pieces(self._sizes, layer, tp=self._mesh.tp, ep=self._mesh.ep))
+            for kind, layer in self._layer_of.items()
+        }
+        blocks = {layer: pieces[kind] for layer, kind in self._kinds.items()}
+        return _select_adapted(self._sizes, self._setup.work, blocks)
 
     def _weights_of(self, chunk: Chunk) -> Chunk:
         """Return the chunk without its language-model head if the model has a score head instead."""
@@ -305,20 +331,18 @@ class _Stage:
         # With expert parallelism, the routed experts are sharded over fewer ranks than the other weights.
         experts = self.layout.count_expert_states(block_chunks, self._sharding)
         whole_experts = self.layout.count_expert_states(block_chunks, "none")
-        expert_matrices = [matrix for matrix in self._matrices if matrix.is_expert]
-        other_matrices = [matrix for matrix in self._matrices if not matrix.is_expert]
-        total += self._count_adapters(expert_matrices, experts, whole_experts.parameters)
+        total += self._count_adapters(experts, whole_experts.parameters, is_expert=True)
         other_bytes = whole_blocks.parameters - whole_experts.parameters
-        return total + self._count_adapters(other_matrices, blocks + -1 * experts, other_bytes)
+        return total + self._count_adapters(blocks + -1 * experts, other_bytes, is_expert=False)
 
-    def _count_adapters(
-        self, matrices: Sequence[ParameterShard], states: ModelStates, weight_bytes: int
-    ) -> ModelStates:
-        """Return the states of the adapters on some matrices, less the bytes that NF4 saves.
+    def _count_adapters(self, states: ModelStates, weight_bytes: int, *, is_expert: bool) -> ModelStates:
+        """Return the states of the adapters on the experts or on the other matrices, less what NF4 saves.
 
         The matrices belong to weights that take ``weight_bytes`` unsharded, and ``states`` in full training.
         """
-        num_factors = count_factors(matrices, self._lora_rank, self._setup.work.lora_layers)
+        matrices = [matrix for matrix in self._matrices if matrix.is_expert == is_expert]
+        adapted = [matrix for matrix in self._adapted if matrix.is_expert == is_expert]
+        num_factors = count_factors(adapted, self._lora_rank)
         adapter_share = num_factors * self._short / max(1, weight_bytes)
         saved_share = self._count_saved_bytes(matrices) / max(1, weight_bytes)
         return ModelStates(

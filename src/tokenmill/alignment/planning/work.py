@@ -57,6 +57,8 @@ class Work:
     """LoRA rank of the trained models. 0 means that all their weights are trained."""
     lora_layers: tuple[str, ...] = ()
     """The layers that get adapters, as in ``LoraConfig.layers``."""
+    lora_target_modules: tuple[str, ...] = ()
+    """The modules that get adapters, as in ``LoraConfig.target_modules``."""
     lora_saved: tuple[str, ...] = ()
     """The modules that are trained in full, as in ``LoraConfig.modules_to_save``."""
     lora_experts: bool = False
