@@ -30,7 +30,6 @@ flags=(
     --requeue              # at the time limit, requeue this job if it has made progress
     --run-dir runs/fine-tune
     --fill-allocation      # take the nodes, GPUs and memory that SLURM gives this job
-    --max-length 2048      # longer conversations are dropped
     --save-steps 100
 )
 # With exec, SLURM's SIGTERM reaches tokenmill, and the job has its exit code. Your flags come last, and win.

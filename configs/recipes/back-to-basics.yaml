@@ -21,17 +21,17 @@ jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: conversations, tokenizer: tokenizer}
-    config: {kind: conversations, max_tokens: 1024, heldout_share: 0.05}
+    config: {kind: conversations, max_tokens: auto, heldout_share: 0.05}
     sharding: {over: rows}
   ranked:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: preferences, tokenizer: examples.tokenizer}
-    config: {kind: preferences, max_tokens: 1024, heldout_share: "${jobs.examples.config.heldout_share}"}
+    config: {kind: preferences, max_tokens: auto, heldout_share: "${jobs.examples.config.heldout_share}"}
     sharding: {over: rows}
   prompts:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: preferences, tokenizer: examples.tokenizer}
-    config: {kind: prompts, max_tokens: 512, heldout_share: "${jobs.examples.config.heldout_share}"}
+    config: {kind: prompts, max_tokens: auto, heldout_share: "${jobs.examples.config.heldout_share}"}
     sharding: {over: rows}
 
   sft:

@@ -22,7 +22,7 @@ jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: prompts, tokenizer: tokenizer}
-    config: {kind: prompts, max_tokens: 512, columns: {prompt: question}}
+    config: {kind: prompts, max_tokens: auto, columns: {prompt: question}}
     sharding: {over: rows}
   policy:
     entry: tokenmill.alignment.reinforcement.on_policy.run

@@ -22,7 +22,7 @@ jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: preferences, tokenizer: tokenizer, heldout_rows: eval_data}
-    config: {kind: preferences, max_tokens: 1024}
+    config: {kind: preferences, max_tokens: auto}
     sharding: {over: rows}
   # Other losses and learning rates in the same run folder reuse its result.
   reference:

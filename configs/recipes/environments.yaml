@@ -27,7 +27,7 @@ jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: tasks.rows, tokenizer: tokenizer}
-    config: {kind: prompts, max_tokens: 1024, heldout_column: task_key}
+    config: {kind: prompts, max_tokens: auto, heldout_column: task_key}
     sharding: {over: rows}
   policy:
     entry: tokenmill.alignment.reinforcement.on_policy.run

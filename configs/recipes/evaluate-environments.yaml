@@ -25,7 +25,7 @@ jobs:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: tasks.rows, tokenizer: tokenizer}
     # Only held-out tasks are played. A share of 0.05 gives those of the recipe environments.
-    config: {kind: prompts, max_tokens: 1024, heldout_column: task_key, heldout_share: 1.0}
+    config: {kind: prompts, max_tokens: auto, heldout_column: task_key, heldout_share: 1.0}
     sharding: {over: rows}
   score:
     entry: tokenmill.alignment.comparison.run

@@ -20,7 +20,7 @@ jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: preferences, tokenizer: tokenizer, heldout_rows: eval_data}
-    config: {kind: preferences, max_tokens: 1024}
+    config: {kind: preferences, max_tokens: auto}
     sharding: {over: rows}
   reward:
     entry: tokenmill.alignment.preferences.reward_model.run

@@ -27,7 +27,7 @@ jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: conversations, tokenizer: tokenizer, heldout_rows: eval_data}
-    config: {kind: conversations, max_tokens: 2048}
+    config: {kind: conversations, max_tokens: auto}
     sharding: {over: rows}
   sft:
     entry: tokenmill.alignment.sft.run

@@ -23,7 +23,7 @@ jobs:
   examples:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: problems, tokenizer: tokenizer, heldout_rows: eval_data}
-    config: {kind: prompts, max_tokens: 512, columns: {prompt: question}}
+    config: {kind: prompts, max_tokens: auto, columns: {prompt: question}}
     sharding: {over: rows}
   policy:
     entry: tokenmill.alignment.reinforcement.on_policy.run

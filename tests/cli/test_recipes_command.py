@@ -131,10 +131,11 @@ def test_copied_recipe_has_the_same_jobs_and_identities_as_the_original(
         inputs.append("inputs.robots_txt=none")
     # The listing has no optional jobs, which these inputs would add.
     inputs += [f"inputs.{key}=[]" for key in re.findall(r"when: \[?inputs\.(\w+)", text)]
-    # The listing shows the graph as it is written. Finding the input `earlier_stage` would import torch.
+    # The listing shows the graph as it is written. Finding these inputs would import torch.
+    derived = ("earlier_stage", "context_from")
     loaded = recipes.load_recipe(name, inputs, need_inputs=False)
     written = [
-        replace(job, inputs={key: source for key, source in job.inputs.items() if key != "earlier_stage"})
+        replace(job, inputs={key: source for key, source in job.inputs.items() if key not in derived})
         for job in loaded.jobs
     ]
     nodes = lay_out(replace(loaded, jobs=tuple(written)), "/run")

@@ -44,10 +44,15 @@ def choose_cpu_microbatch(task: Task, everyone: Group, build_setup: Callable[[],
         ConfigError: a model cannot be sharded as the setup asks.
         GangError: a rank is lost.
     """
-    memory_bytes = _gather_memory_bytes(task, everyone)
-    fitting_tokens = choose(build_setup(), memory_bytes - CPU_RESERVED_BYTES).setup.microbatch_tokens
+    limit_bytes = gather_limit_bytes(task, everyone)
+    fitting_tokens = choose(build_setup(), limit_bytes).setup.microbatch_tokens
     tokens = _keep_first_choice(task, fitting_tokens) if everyone.rank == 0 else None
     return int(gather_objects(tokens, everyone)[0])
+
+
+def gather_limit_bytes(task: Task, everyone: Group) -> int:
+    """Return the memory that every rank has for tensors. All ranks must call this function."""
+    return _gather_memory_bytes(task, everyone) - CPU_RESERVED_BYTES
 
 
 def _gather_memory_bytes(task: Task, everyone: Group) -> int:

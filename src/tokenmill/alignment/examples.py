@@ -155,6 +155,11 @@ class Example:
         """Number of tokens that a model reads, counting the prompt once for each answer."""
         return sum(len(self.prompt) + len(answer.ids) for answer in self.answers) or len(self.prompt)
 
+    @property
+    def longest_tokens(self) -> int:
+        """Number of tokens of the prompt plus the longest answer."""
+        return len(self.prompt) + max((len(answer.ids) for answer in self.answers), default=0)
+
     def line(self) -> bytes:
         """Return the example as one line of JSON."""
         return orjson.dumps(self, option=orjson.OPT_APPEND_NEWLINE | orjson.OPT_SORT_KEYS)
@@ -268,8 +273,7 @@ def max_tokens_of(urls: Iterable[str]) -> int:
                 max_tokens = max(max_tokens, limit)
                 continue
             for example in map(Example.parse, file):
-                longest_answer = max((len(answer.ids) for answer in example.answers), default=0)
-                max_tokens = max(max_tokens, len(example.prompt) + longest_answer)
+                max_tokens = max(max_tokens, example.longest_tokens)
     return max_tokens
 
 
@@ -334,6 +338,7 @@ class Examples:
             * ``num_copied``: the number of validation examples with a near-copy among the training rows.
             * ``num_repeated``: the number of these whose exact question is among the training rows.
             * ``columns``: as in ``Tuning``.
+            * ``lengths``: with ``max_tokens: auto``, the fields of each shard's ``RowLengths``, as a list.
             * each of ``_RECORDED_OPTIONS`` that is set.
     """
 
@@ -513,6 +518,8 @@ def _merge_origins(origins: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     merged |= {name: origins[0][name] for name in _RECORDED_OPTIONS if name in origins[0]}
     if columns := {key: name for origin in origins for key, name in origin.get("columns", {}).items()}:
         merged["columns"] = columns
+    if lengths := [shard for origin in origins for shard in origin.get("lengths", ())]:
+        merged["lengths"] = lengths
     for key in ("num_copied", "num_repeated"):
         if count := sum(origin.get(key, 0) for origin in origins):
             merged[key] = count

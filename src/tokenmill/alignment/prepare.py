@@ -7,11 +7,15 @@ training rows are counted but kept. Otherwise ``alignment.heldout`` chooses the 
 
 The optional input ``earlier_stage`` is the model to be fine-tuned, or the examples that it was trained on.
 The rows inherit that stage's prompt settings and column names.
+
+The optional input ``context_from`` is the model whose context limits the rows under ``max_tokens: auto``.
 """
 
 import contextlib
+import shutil
+import tempfile
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from tokenmill.alignment.examples import (
@@ -30,6 +34,7 @@ from tokenmill.alignment.preparing.inheriting import (
     list_trained_columns,
     read_earlier_stage,
 )
+from tokenmill.alignment.preparing.lengths import RowLengths, read_context
 from tokenmill.alignment.preparing.splitting import split_examples
 from tokenmill.alignment.preparing.templates import (
     NO_BLOCKS_WARNING,
@@ -55,13 +60,15 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 _NUM_SHOWN = 3
 _MAX_SHOWN_CHARACTERS = 1800
+_MAX_BUFFERED_BYTES = 200_000_000
+"""Training examples beyond this size wait for their header in a temporary file, and not in memory."""
 
 
 @role("examples", tokenizer_from="tokenizer")
 @ports(
     lambda _: Ports(
         needs=("rows", "tokenizer"),
-        takes=("heldout_rows", "earlier_stage"),
+        takes=("heldout_rows", "earlier_stage", "context_from"),
         gives=("examples", "tokenizer"),
         packages=("jinja2",),
     )
@@ -72,7 +79,7 @@ def run(config: PrepareConfig, task: Task) -> None:
 
     Raises:
         ConfigError: the model has no chat template.
-        InputError: more rows are malformed than the job tolerates, or no row has a named column.
+        InputError: more rows are malformed or too long than the job tolerates, or no row has a named column.
     """
     earlier = read_earlier_stage(task.inputs("earlier_stage"))
     written_config = config
@@ -89,13 +96,16 @@ def run(config: PrepareConfig, task: Task) -> None:
     columns = list_trained_columns(config, task, earlier)
     if columns:
         origin["columns"] = columns
-    examples = split_examples(config, task, tokenizer, origin)
+    lengths = RowLengths(kind=config.kind, context_tokens=read_context(task.inputs("context_from")))
+    examples = split_examples(config, task, tokenizer, origin, lengths)
     if config.kind == "labelled":
-        examples = _with_mismatched(list(examples), config.max_tokens)
-    heldout_lines: list[bytes] = []  # written last, because their file's header depends on all rows
-    with open_output(task, "train", config.kind, tokenizer.sha256, config.max_tokens) as train:
+        labelled = list(examples)
+        examples = _with_mismatched(labelled, _choose_limit(config, lengths))
+    # The files are written last, because their headers depend on all rows.
+    heldout_lines: list[bytes] = []
+    with tempfile.SpooledTemporaryFile(_MAX_BUFFERED_BYTES) as train_lines:
         for is_heldout, example in examples:
-            write = heldout_lines.append if is_heldout else train.write
+            write = heldout_lines.append if is_heldout else train_lines.write
             write(example.line())
             task.counters.add("heldout_examples" if is_heldout else "train_examples")
             if not is_heldout and len(shown) < _NUM_SHOWN:
@@ -105,30 +115,54 @@ def run(config: PrepareConfig, task: Task) -> None:
             check_named_columns(config, folder.plan() if folder.has_plan() else [task.shard])
         if origin.get("has_tools") is False:
             del origin["has_tools"]  # the header has this key only if it is true
-        with open_output(task, "heldout", config.kind, tokenizer.sha256, config.max_tokens, origin) as file:
+        if config.max_tokens == "auto":
+            origin["lengths"] = [asdict(lengths)]
+            if task.num_shards == 1:  # otherwise the job that reads all shards checks their sum
+                lengths.check_dropped("jobs.JOB.config.")
+        max_tokens = _choose_limit(config, lengths)
+        with open_output(task, "heldout", config.kind, tokenizer.sha256, max_tokens, origin) as file:
             file.writelines(heldout_lines)
+        train_lines.seek(0)
+        with open_output(task, "train", config.kind, tokenizer.sha256, max_tokens) as file:
+            shutil.copyfileobj(train_lines, file)
     if task.shard.index < _NUM_SHOWN:
         _show(task, shown, config.kind, tokenizer)
-    # The first shard writes the tokenizer, and reports the notes that apply to the whole job.
     if task.shard.index == 0:
         write_tokenizer(task, tokenizer)
-        report_date(config, task, tokenizer)
-        if note := describe_inherited(written_config, config):
-            task.log.info("%s", note)
-            task.report.note(f"Options of {task.job.name}", note)
-        uses_other_loss = choose_loss_on(config, tokenizer) != config.loss_on
-        no_blocks = NO_BLOCKS_WARNING if uses_other_loss else ""
-        task.warn(*filter(None, (no_blocks, describe_turn_end(config, tokenizer))))
+        _report_job_notes(written_config, config, task, tokenizer)
 
 
-def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> tuple[int, Tuning]:
-    """Tokenize the rows as a dry run, which raises the same errors as ``run`` but writes nothing.
+def _report_job_notes(
+    written_config: PrepareConfig, config: PrepareConfig, task: Task, tokenizer: Tokenizer
+) -> None:
+    """Report the notes that apply to all shards. ``config`` also has the inherited options."""
+    report_date(config, task, tokenizer)
+    if note := describe_inherited(written_config, config):
+        task.log.info("%s", note)
+        task.report.note(f"Options of {task.job.name}", note)
+    uses_other_loss = choose_loss_on(config, tokenizer) != config.loss_on
+    no_blocks = NO_BLOCKS_WARNING if uses_other_loss else ""
+    task.warn(*filter(None, (no_blocks, describe_turn_end(config, tokenizer))))
+
+
+def _choose_limit(config: PrepareConfig, lengths: RowLengths) -> int:
+    """Return the limit for the header of the examples, once all rows are read."""
+    return lengths.max_tokens if config.max_tokens == "auto" else config.max_tokens
+
+
+def try_rows(
+    config: PrepareConfig, task: Task, tokenizer: Tokenizer, lengths: RowLengths | None = None
+) -> tuple[int, Tuning]:
+    """Tokenize the rows as a dry run, which raises the errors of ``run`` about them but writes nothing.
+
+    The rows are added to ``lengths``, which has the model's context. It is for the caller to check them.
 
     Returns the number of distinct held-out questions, and the prompt settings that all training rows share.
     """
     origin: dict[str, Any] = dict.fromkeys(PROMPT_SETTINGS)
     config = replace(config, source_weights=None)  # weights need all files, and the plan checks them
-    examples = split_examples(config, task, apply_template(config, task, tokenizer), origin)
+    lengths = lengths or RowLengths(kind=config.kind, context_tokens=0)
+    examples = split_examples(config, task, apply_template(config, task, tokenizer), origin, lengths)
     questions = {example.question_key for is_heldout, example in examples if is_heldout}
     return len(questions), Tuning.from_record(origin)
 

@@ -2,7 +2,7 @@
 
 Each alignment job that runs a model starts with ``open_session``. On GPUs this also plans the memory (the
 *fit*), which chooses the microbatch size and parallelism options that the config leaves open. On CPUs it
-chooses only the microbatch size.
+chooses only the microbatch size, and recomputation if long rows need it.
 """
 
 import contextlib
@@ -16,15 +16,16 @@ import torch
 
 from tokenmill import storage
 from tokenmill.alignment.configs import ModelOptions, check_cut_prompts
-from tokenmill.alignment.cpu_microbatch import choose_cpu_microbatch
+from tokenmill.alignment.cpu_microbatch import choose_cpu_microbatch, gather_limit_bytes
 from tokenmill.alignment.examples import Examples, Kind, max_tokens_of, read_origin
 from tokenmill.alignment.first_step import open_checks
 from tokenmill.alignment.lora import with_default_layers
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.new_tokens import check_new_rows
 from tokenmill.alignment.onednn import suits_onednn, use_onednn
-from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
+from tokenmill.alignment.planning.fit import Fit, choose, fit_long_rows, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup
+from tokenmill.alignment.preparing.lengths import RowLengths
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
@@ -232,9 +233,13 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     """Connect the ranks, and resolve the options that the config leaves to tokenmill, such as the dtype.
 
     Raises:
-        ConfigError: the job does not fit into the memory of its GPUs.
+        ConfigError: the job does not fit into the memory of its GPUs, or long rows into that of its CPUs.
+        InputError: too many rows were longer than the model's context.
         GangError: as ``gang.connect``.
     """
+    lengths = RowLengths.read(task.inputs("examples"))
+    if lengths:
+        lengths.check_dropped()
     mesh = options.parallel.mesh(task.world_size)
     device = choose_task_device(options.device, task)
     dtype = choose_dtype(options.dtype, device)
@@ -264,6 +269,11 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
             build_setup = functools.partial(_build_cpu_setup, options, task, world)
             cpu_tokens = choose_cpu_microbatch(task, world.everyone, build_setup)
             options = replace(options, microbatch_tokens=cpu_tokens)
+        if fit is None and lengths and lengths.has_long_rows:
+            cpu_fit = fit_long_rows(
+                _build_cpu_setup(options, task, world), gather_limit_bytes(task, world.everyone)
+            )
+            options = replace(options, parallel=cpu_fit.setup.parallel)
         budgeted = fit
         # After running out of memory the budget is lower, and the first-step check must keep to it too.
         if fit is not None and gpus is not None:

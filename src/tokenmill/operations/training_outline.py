@@ -25,7 +25,7 @@ PREFERENCE_METHODS = {"ipo": "IPO", "ipo_sum": "IPO", "kto": "KTO", "orpo": "ORP
 _METHODS = {"pretraining": "pretraining", "sft": "SFT", "reward_model": "reward modelling"}
 _START_PORTS = ("checkpoint", "model")
 """Input ports through which a job gets its initial weights."""
-_AUXILIARY_PORTS = ("tokenizer", "reward_tokenizer", "earlier_stage", RESUME_INPUT)
+_AUXILIARY_PORTS = ("tokenizer", "reward_tokenizer", "earlier_stage", "context_from", RESUME_INPUT)
 """Input ports that carry neither data nor a model that the user has chosen."""
 _MODEL_PORTS = (*_START_PORTS, *_AUXILIARY_PORTS, "adapter", "teacher", "reward_model")
 _HUB_MODEL = re.compile(r"hf://([^/]+/[^/@]+)|.*/models--(.+?)--([^/]+)/snapshots/")

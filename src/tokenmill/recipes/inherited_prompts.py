@@ -28,7 +28,7 @@ def inherit_trained_prompts(draft: RecipeDraft) -> RecipeDraft:
             continue
         source = find_prompt_source(draft, str(draft.inputs_of(tuning).get("checkpoint", "")))
         # Skip a source that depends on the examples job, since the new input would form a cycle.
-        if source and examples_job not in _list_ancestors(draft, source):
+        if source and examples_job not in list_ancestors(draft, source):
             draft = draft.rewired(examples_job, {_INPUT: source})
     return draft
 
@@ -77,7 +77,7 @@ def _find_examples_job(draft: RecipeDraft, tuning: str) -> str:
     """
     if not JobKind(role=draft.role_of(tuning)).is_tuning:
         return ""
-    upstream_jobs = _follow_input(draft, tuning, "examples")
+    upstream_jobs = follow_input(draft, tuning, "examples")
     return next((job for job in upstream_jobs if draft.is_built_in_for(job, "examples")), "")
 
 
@@ -89,7 +89,7 @@ def find_prompt_source(draft: RecipeDraft, checkpoint: str) -> str:
     writer = checkpoint.partition(".")[0]
     if writer not in draft.jobs or checkpoint in draft.inputs:
         return checkpoint
-    for job in _follow_input(draft, writer, "checkpoint"):
+    for job in follow_input(draft, writer, "checkpoint"):
         if draft.role_of(job) == "pretraining":
             return ""
         if examples_job := _find_examples_job(draft, job):
@@ -97,7 +97,7 @@ def find_prompt_source(draft: RecipeDraft, checkpoint: str) -> str:
     return checkpoint
 
 
-def _follow_input(draft: RecipeDraft, job: str, key: str) -> list[str]:
+def follow_input(draft: RecipeDraft, job: str, key: str) -> list[str]:
     """Return a job, the job that writes its input ``key``, and so on up the graph.
 
     The chain stops at a cycle, which is rejected later.
@@ -110,7 +110,7 @@ def _follow_input(draft: RecipeDraft, job: str, key: str) -> list[str]:
     return chain
 
 
-def _list_ancestors(draft: RecipeDraft, source: str) -> set[str]:
+def list_ancestors(draft: RecipeDraft, source: str) -> set[str]:
     """Return the jobs that must end before a source exists."""
     ancestors = set()
     pending = [source]

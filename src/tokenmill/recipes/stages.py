@@ -55,6 +55,7 @@ from tokenmill.recipes.overrides import (
 )
 from tokenmill.recipes.references import resolve_input_references, resolve_job_references
 from tokenmill.recipes.robots import add_robots_jobs
+from tokenmill.recipes.row_lengths import follow_row_lengths
 from tokenmill.recipes.run_documents import use_last_documents
 from tokenmill.recipes.samplers import add_sampler_jobs
 from tokenmill.recipes.seeds import inherit_seeds
@@ -263,6 +264,7 @@ ADD_JOBS = LoadingStage(
         _add_new_tokens,
         # By now, each fine-tuning job has the checkpoint from which it starts.
         inherit_trained_prompts,
+        follow_row_lengths,
         # The jobs that were added above need the permission to import custom code too.
         share_allowed_code,
         # This pass builds the configs of evaluation jobs, which must have no references left.

@@ -11,7 +11,7 @@ from typing import Any
 
 from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.planning.duration import estimate_duration, find_preparer
-from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of
+from tokenmill.alignment.planning.fit import Fit, choose, fit_long_rows, gib, refusal, setup_of
 from tokenmill.alignment.planning.memory import (
     Setup,
     check_bytes,
@@ -20,7 +20,7 @@ from tokenmill.alignment.planning.memory import (
     layout_of,
     num_learning,
 )
-from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
+from tokenmill.alignment.planning.origins import importer_of, lengths_at, max_tokens_at, sizes_at
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -59,7 +59,7 @@ def _estimate_job(
     try:
         names = {held.input for held in config.work(request.origins.keys()).models}
         configs = {name: sizes_at(request.origins.get(name)) for name in sorted(names)}
-        max_tokens, key = max_tokens_at(request.origins.get("examples"))
+        max_tokens, length_option = max_tokens_at(request.origins.get("examples"))
     except TokenmillError as error:  # the job that reads the input reports it in full
         return JobEstimate.unknown(problem_text(error))
     sizes = {name: model for name, model in configs.items() if model is not None}
@@ -77,7 +77,7 @@ def _estimate_job(
 
         hardware = measure_hardware(hardware, requested.dtype, config.num_threads, is_gpu=is_gpu)
     request = replace(request, hardware=hardware)
-    estimate = _estimate_setup(requested, request, key)
+    estimate = _estimate_setup(requested, request, length_option)
     estimate = replace(
         estimate, duration=estimate_duration(config, requested, request, sources), hardware=hardware.name
     )
@@ -115,7 +115,7 @@ def _add_checkpoints(estimate: JobEstimate, config: TuningConfig, setup: Setup) 
     )
 
 
-def _estimate_setup(requested: Setup, request: EstimateRequest, max_tokens_key: str) -> JobEstimate:
+def _estimate_setup(requested: Setup, request: EstimateRequest, length_option: str) -> JobEstimate:
     """Resolve the ``auto`` options for the available memory, and report if the job does not fit."""
     hardware = request.hardware
     if requested.is_gpu and not hardware.memory_bytes:
@@ -125,6 +125,8 @@ def _estimate_setup(requested: Setup, request: EstimateRequest, max_tokens_key: 
         limit = usable_bytes(hardware.memory_bytes, hardware.reserved_bytes)
     try:
         fit = choose(requested, limit)
+        if not (requested.is_gpu or fit.fits) and _has_long_rows(request):
+            fit = fit_long_rows(requested, limit)
     except ConfigError as error:
         return JobEstimate(tables=(), values={}, problem=problem_text(error), is_certain=True, error=error)
     estimate = _estimate(fit, request)
@@ -138,9 +140,14 @@ def _estimate_setup(requested: Setup, request: EstimateRequest, max_tokens_key: 
         if requested.work.num_learnt and requested.parallel.recompute_kind != "full":
             problem += ", or add --gradient-checkpointing"
         return replace(estimate, problem=problem)
-    refused = refusal(requested, fit, is_gang=request.is_gang, max_tokens_key=max_tokens_key)
+    refused = refusal(requested, fit, is_gang=request.is_gang, length_option=length_option)
     refused.fill(refused.fix, f"{refused.fix}; if the GPUs are not {hardware.name}: --hardware NAME")
     return replace(estimate, problem=problem_text(refused), is_certain=True, error=refused)
+
+
+def _has_long_rows(request: EstimateRequest) -> bool:
+    lengths = lengths_at(find_preparer(request.origins.get("examples")))
+    return lengths is not None and lengths.has_long_rows
 
 
 def _estimate(fit: Fit, request: EstimateRequest) -> JobEstimate:

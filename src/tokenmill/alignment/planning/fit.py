@@ -4,15 +4,17 @@ The *open* options are those that the config leaves to this module: ``microbatch
 ``parallel.recompute``, ``parallel.sharding`` and ``offload``. They affect memory and speed, and change
 results only by rounding. All combinations are sorted by a rough cost that needs no description of the
 hardware, and the first one that fits is taken. ``tokenmill plan`` and the job itself both call ``choose``.
-On CPUs, only the microbatch size is chosen.
+On CPUs, only the microbatch size is chosen, and recomputation if long rows need it.
 """
 
 import itertools
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.planning.memory import Peak, Setup, layout_of, needed_cache_tokens, peaks_of
+from tokenmill.alignment.preparing.lengths import MAX_LENGTH_OPTION
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.transformer_config import TransformerConfig
@@ -210,25 +212,57 @@ def _with_cache(fit: Fit) -> Fit:
     return replace(fit, setup=setup, peaks=peaks_of(setup))
 
 
-def refusal(asked: Setup, fit: Fit, *, is_gang: bool, max_tokens_key: str = "") -> ConfigError:
+def fit_long_rows(asked: Setup, limit_bytes: float) -> Fit:
+    """Plan a job on CPUs whose rows have raised ``max_tokens: auto``, with recomputation if they need it.
+
+    Raises:
+        ConfigError: the job's memory does not suffice for its longest row.
+    """
+    fit = choose(asked, limit_bytes)
+    if not fit.fits and asked.work.num_learnt and asked.parallel.recompute == "auto":
+        fit = choose(replace(fit.setup, parallel=asked.parallel.fully_recomputed()), limit_bytes)
+    if fit.fits:
+        return fit
+    setup = fit.setup
+    needed_bytes = 10**9 * math.ceil((fit.peak.total + CPU_RESERVED_BYTES) / 10**9)
+    more_memory = (
+        f"raise --mem, if the machine has more: --set jobs.JOB.resources.memory_bytes={needed_bytes:_}"
+    )
+    shorter_rows = "lower --max-length"
+    for length in _list_shorter_lengths(setup):
+        if choose(replace(setup, max_tokens=length), fit.limit_bytes).fits:
+            shorter_rows = f"leave out the longer rows: {MAX_LENGTH_OPTION}{length}"
+            # With a typed limit, nothing turns recomputation on.
+            shorter_rows += " --gradient-checkpointing" if setup.parallel.recompute == "full" else ""
+            break
+    raise ConfigError(
+        "the job's memory does not suffice for its longest row",
+        where=f"{fit.peak.phase} on CPUs, rows of up to {setup.text_tokens:,} tokens",
+        expected=f"at most {gib(fit.limit_bytes)} GiB on a rank",
+        got=f"{gib(fit.peak.total)} GiB",
+        fix=f"{more_memory}; or {shorter_rows}",
+    )
+
+
+def refusal(asked: Setup, fit: Fit, *, is_gang: bool, length_option: str = MAX_LENGTH_OPTION) -> ConfigError:
     """Build the error for a job that does not fit, whose fix lists changes that would make it fit.
 
     Args:
         asked: the job with its options still open.
         fit: the result of ``choose``.
         is_gang: whether the job's tasks already run as the ranks of one distributed job.
-        max_tokens_key: the dotted key that limits the length of the rows, or empty if it is not known.
+        length_option: the text to type before a limit for the rows' length, or empty if there is none.
     """
     fixes = []
     # For each kind of change, suggest the smallest variant that fits.
-    for group in _changes(asked, is_gang=is_gang, max_tokens_key=max_tokens_key):
+    for group in _changes(asked, is_gang=is_gang, length_option=length_option):
         for overrides, setup in group:
             try:
                 changed_fit = choose(setup, fit.limit_bytes)
             except ConfigError:
                 continue
             if changed_fit.peak.total <= MAX_SHARE * fit.limit_bytes:
-                flags = " ".join(f"--set {override}" for override in overrides)
+                flags = " ".join(word if word.startswith("--") else f"--set {word}" for word in overrides)
                 fixes.append(f"{flags} ({gib(changed_fit.peak.total)} GiB)")
                 break
     parts = sorted(fit.peak.parts.items(), key=lambda item: -item[1])
@@ -242,10 +276,10 @@ def refusal(asked: Setup, fit: Fit, *, is_gang: bool, max_tokens_key: str = "") 
 
 
 _Change = tuple[list[str], Setup]
-"""A change that may make a job fit: its ``--set`` overrides, and the setup that results."""
+"""A change that may make a job fit: its flags or ``--set`` overrides, and the setup that results."""
 
 
-def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[list[_Change]]:
+def _changes(asked: Setup, *, is_gang: bool, length_option: str) -> Iterator[list[_Change]]:
     """Yield each kind of change that saves memory, as a list of its variants from smallest to largest."""
     prefix = "jobs.JOB.config."
     parallel = asked.parallel
@@ -285,6 +319,10 @@ def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[li
         with_experts = replace(quantized, nf4_experts=True, work=replace(adapted.work, lora_experts=True))
         variants.append(([*qlora, f"{prefix}lora.experts=true"], with_experts))
     yield variants
-    # Shorter rows, in powers of two down to 512 tokens.
-    shorter = [1 << n for n in range(20, 8, -1) if 1 << n < asked.max_tokens and max_tokens_key]
-    yield [([f"{max_tokens_key}={n}"], replace(asked, max_tokens=n)) for n in shorter]
+    if length_option:
+        yield [([f"{length_option}{n}"], replace(asked, max_tokens=n)) for n in _list_shorter_lengths(asked)]
+
+
+def _list_shorter_lengths(setup: Setup) -> list[int]:
+    """Return the powers of two below the limit of the rows, down to 512 tokens."""
+    return [1 << n for n in range(20, 8, -1) if 1 << n < setup.max_tokens]

@@ -7,10 +7,13 @@ back through the jobs that will produce it (its ``InputOrigin``). ``models.origi
 from dataclasses import replace
 
 from tokenmill.alignment.examples import max_tokens_of
+from tokenmill.alignment.preparing.lengths import MAX_LENGTH_OPTION, RowLengths
 from tokenmill.config.values import plain
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.origins import find_model_source, predict_model
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.jobs.plan import make_whole_pieces
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.training.planning.checks import as_trainer_config
 from tokenmill.training.planning.sizing import planned
 
@@ -45,18 +48,33 @@ def importer_of(origin: InputOrigin | None) -> InputOrigin | None:
     return importer_of(find_model_source(origin))
 
 
+def lengths_at(preparer: InputOrigin | None) -> RowLengths | None:
+    """Return the known lengths of a job's rows, or None unless the job has ``max_tokens: auto``."""
+    if preparer is None or preparer.option("max_tokens", "") != "auto":
+        return None
+    if files := preparer.files():
+        examples = [InputFile(name=name, url=url, num_bytes=0) for name, url in files.items()]
+        return RowLengths.read(make_whole_pieces(examples))
+    from tokenmill.alignment.planning.rows import predict_lengths  # deferred: it imports the readers of rows
+
+    return predict_lengths(preparer)
+
+
 def max_tokens_at(origin: InputOrigin | None) -> tuple[int, str]:
     """Return the maximum tokens of a prompt plus one answer in an input, and the option that sets it.
 
-    The number is 0 if it is unknown. The option is a dotted key, or empty if no single option sets it.
+    The number is 0 if it is unknown. The option is typed directly before a number, as ``--set KEY=`` is. It
+    is empty if no single option sets the number.
     """
     if origin is None:
         return 0, ""
     if not origin.entry:
         return max_tokens_of([url for name, url in origin.files().items() if name.endswith(".jsonl")]), ""
     if origin.role.name == "examples":
+        if lengths := lengths_at(origin):
+            return lengths.max_tokens, MAX_LENGTH_OPTION
         max_tokens = origin.option("max_tokens", 0)
-        return max_tokens, origin.option_key("max_tokens") if max_tokens else ""
+        return max_tokens, f"--set {origin.option_key('max_tokens')}=" if max_tokens else ""
     max_tokens, key = max_tokens_at(origin.inputs.get("examples"))
     num_sampled = origin.option("max_new_tokens", 0)
     return (max_tokens + num_sampled, "") if max_tokens and num_sampled else (max_tokens, key)

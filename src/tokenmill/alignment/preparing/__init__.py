@@ -2,5 +2,5 @@
 
     files ──sources──▶ chosen rows ──encoding, truncation──▶ examples ──splitting──▶ train, heldout
 
-``config`` has the options, and ``templates`` the chat template.
+``config`` has the options, ``templates`` the chat template, and ``lengths`` the limit that follows the rows.
 """

@@ -1,11 +1,13 @@
 """The options of the job ``alignment.prepare``, which tokenizes rows into examples."""
 
 import datetime
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
 from tokenmill.alignment.examples import Kind
+from tokenmill.alignment.preparing.lengths import USUAL_TOKENS
 from tokenmill.config.values import added, check_range
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.errors import ConfigError
@@ -23,10 +25,12 @@ class PrepareConfig:
 
     conversations: SFT. preferences: DPO and reward models. labelled: KTO. prompts: on-policy learning.
     """
-    max_tokens: int = 2048
+    max_tokens: int | Literal["auto"] = 2048
     """Maximum tokens of a prompt plus one answer.
 
-    Longer rows are dropped and counted, unless ``truncation`` is set.
+    Longer rows are dropped and counted, unless ``truncation`` is set. ``auto``, which new runs use: as many
+    as the rows need, up to the context of the model in the input ``context_from``. The run is then refused if
+    more than a twentieth of the rows are dropped.
     """
     truncation: Literal["none", "keep_start", "keep_end"] = added("none")
     """The part of a too long row that is kept, like TRL's ``truncation_mode``.
@@ -158,6 +162,11 @@ class PrepareConfig:
             )
 
     @property
+    def limit_tokens(self) -> int:
+        """``max_tokens`` as a number. The job replaces ``auto`` with the model's context."""
+        return sys.maxsize if self.max_tokens == "auto" else self.max_tokens
+
+    @property
     def cuts_rows(self) -> bool:
         """Whether rows may be truncated."""
         return self.truncation != "none" or self.max_prompt_tokens > 0
@@ -202,7 +211,8 @@ class PrepareConfig:
             raise ConfigError(
                 "truncation does not apply to prompts, since they have no answers to truncate",
                 where="truncation",
-                fix=f"remove truncation, and --set jobs.JOB.config.max_prompt_tokens={self.max_tokens}",
+                fix="remove truncation, and --set jobs.JOB.config.max_prompt_tokens="
+                f"{USUAL_TOKENS[self.kind] if self.max_tokens == 'auto' else self.max_tokens}",
             )
         allowed = ["assistant"] if self.kind == "prompts" else ["assistant", "completion"]
         if self.kind == "conversations":

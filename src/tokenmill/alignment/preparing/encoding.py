@@ -130,7 +130,7 @@ def encode_rows(
     encoder = RowEncoder(
         tokenizer,
         as_chat=config.as_chat,
-        max_tokens=sys.maxsize if config.cuts_rows else config.max_tokens,
+        max_tokens=sys.maxsize if config.cuts_rows else config.limit_tokens,
         options=config.chat_template_kwargs,
         loss_on=choose_loss_on(config, tokenizer),
         system_prompt=config.system_prompt,

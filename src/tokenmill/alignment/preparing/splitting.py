@@ -29,6 +29,7 @@ from tokenmill.alignment.preparing.encoding import (
     read_unweighted,
     report_notes,
 )
+from tokenmill.alignment.preparing.lengths import RowLengths
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account
 from tokenmill.data.task_reading import account_of
@@ -45,12 +46,15 @@ _SURVEYED_CHARACTERS = 32
 
 
 def split_examples(
-    config: PrepareConfig, task: Task, tokenizer: Tokenizer, origin: dict[str, Any]
+    config: PrepareConfig, task: Task, tokenizer: Tokenizer, origin: dict[str, Any], lengths: RowLengths
 ) -> Iterator[tuple[bool, Example]]:
     """Yield the shard's examples, each with whether it is held out.
 
-    This also fills in ``origin`` (see ``Examples.origin``), which is complete once all examples are consumed.
+    This also fills in ``origin`` (see ``Examples.origin``) and ``lengths``, which are complete once all
+    examples are consumed.
     """
+    if config.max_tokens == "auto":
+        config = replace(config, max_tokens=lengths.allowed_tokens)
     # Choose the files and the reader, and record them in ``origin``.
     files = RowFiles(task, all_splits=config.all_splits, use_validation_split=config.use_validation_split)
     if task.shard.index == 0:
@@ -73,6 +77,7 @@ def split_examples(
     notes = Counter[str]()
     heldout_settings = []
     for row, side in _split_rows(config, task, tokenizer, files, read):
+        lengths.add(row.examples)
         if not side.is_heldout:
             _keep_shared(origin, row.prompt_settings)
             if side.is_copied:
@@ -85,6 +90,7 @@ def split_examples(
         _count_copies(origin, side, len(row.examples))
         for example in row.examples:
             yield True, example if side.group is None else GroupedExample(**vars(example), group=side.group)
+    lengths.num_too_long = int(task.counters.values.get("rows_dropped/too_long", 0))
     for name, text in OTHER_PROMPT_WARNINGS.items():
         if origin.get(name) is not None:  # only what all training rows share becomes a default
             notes[text] = sum(settings[name] != origin[name] for settings in heldout_settings)
@@ -190,7 +196,7 @@ def _read_questions(
         with contextlib.suppress(RowError):
             yield find_question(config, named_columns.apply(row), location, is_given=is_given), is_given
         if config.max_total_tokens and not is_given:
-            characters_left -= min(len(str(row)), config.max_tokens) * (1 - config.heldout_share)
+            characters_left -= min(len(str(row)), config.limit_tokens) * (1 - config.heldout_share)
         if characters_left < 0:
             break
 

@@ -25,22 +25,18 @@ def truncate_row(examples: list[Example], config: PrepareConfig) -> list[Example
         examples = [
             replace(example, prompt=example.prompt[-config.max_prompt_tokens :]) for example in examples
         ]
-    longest = max(map(_count_longest, examples))
-    if longest <= config.max_tokens:
+    longest = max(example.longest_tokens for example in examples)
+    if longest <= config.limit_tokens:
         return examples
     detail = f"{longest:,} tokens, max_tokens is {config.max_tokens}"
     if config.truncation == "none":
         raise RowError("too_long", detail)
     keep = _keep_start if config.truncation == "keep_start" else _keep_end
-    truncated = [keep(example, config.max_tokens) for example in examples]
+    truncated = [keep(example, config.limit_tokens) for example in examples]
     learned = [example for example in truncated if all(answer.num_scored for answer in example.answers)]
     if learned:
         return learned
     raise RowError("too_long", f"{detail}, and truncation would remove a whole answer")
-
-
-def _count_longest(example: Example) -> int:
-    return len(example.prompt) + max((len(answer.ids) for answer in example.answers), default=0)
 
 
 def _keep_start(example: Example, max_tokens: int) -> Example:
@@ -56,7 +52,7 @@ def _keep_end(example: Example, max_tokens: int) -> Example:
 
     A longer answer therefore sees less of the prompt.
     """
-    if _count_longest(example) <= max_tokens:
+    if example.longest_tokens <= max_tokens:
         return example
     answers = []
     for original in example.answers:

@@ -199,7 +199,11 @@ def _answer_once(
 
 def _check_length(model: Transformer, turn: Turn) -> None:
     seq_len = len(turn.ids) + turn.max_new_tokens
-    model.config.check_seq_len(seq_len, where="a prompt and max_new_tokens", fix="lower max_new_tokens")
+    fix = "lower max_new_tokens"
+    prompt_tokens = model.config.learned_positions - turn.max_new_tokens
+    if prompt_tokens > 0:
+        fix += f", or leave out the long prompts: --max-length {prompt_tokens}"
+    model.config.check_seq_len(seq_len, where="a prompt and max_new_tokens", fix=fix)
 
 
 def _build_request(request: SampleRequest, turn: Turn) -> TextRequest:

@@ -61,7 +61,12 @@ def check_rows(recipe: Recipe, run_dir: str) -> None:
         # A login node may lack the packages of the tasks.
         with contextlib.suppress(MissingExtraError if waits_for_import else TokenmillError):
             if tokenizer := _find_tokenizer(node, importer, run_dir):
-                _check_job(node, tokenizer, inherited_prompt, lambda text: print_warning(f"warning: {text}"))
+                context_tokens = _read_context(node, recipe, run_dir)
+                _check_job(node, tokenizer, inherited_prompt, context_tokens, _print_warning)
+
+
+def _print_warning(text: str) -> None:
+    print_warning(f"warning: {text}")
 
 
 def find_row_stops(recipe: Recipe, run_dir: str, warn: Callable[[str], None]) -> list[str]:
@@ -75,7 +80,7 @@ def find_row_stops(recipe: Recipe, run_dir: str, warn: Callable[[str], None]) ->
         tokenizer = None
         try:
             if tokenizer := _find_tokenizer(node, importer, run_dir):
-                _check_job(node, tokenizer, inherited_prompt, warn)
+                _check_job(node, tokenizer, inherited_prompt, _read_context(node, recipe, run_dir), warn)
         except TokenmillError as error:
             if tokenizer is None or isinstance(error, MissingExtraError):
                 warn(f"the rows of {node.job.name} are not checked: {error.what}")
@@ -124,6 +129,22 @@ def _read_earlier_stage(reader: Node, nodes: Mapping[str, Node], run_dir: str) -
     return None
 
 
+def _read_context(reader: Node, recipe: Recipe, run_dir: str) -> int:
+    """Return the context of the model that limits a job's rows, or 0 if it is not known yet."""
+    from tokenmill.alignment.preparing.lengths import read_context  # deferred: few recipes get here
+
+    run_url = storage.absolute(run_dir)
+    source = reader.sources.get("context_from")
+    writer = lay_out(recipe, run_url).get(reader.job.inputs.get("context_from", "").partition(".")[0])
+    if writer and not has_manifest(writer.folder.url):
+        source = writer.sources.get("model") if role_of_entry(writer.job.entry).name == "import" else None
+    if source is None:
+        return 0
+    with contextlib.suppress(TokenmillError):  # the job that reads a damaged model reports it in full
+        return read_context(make_whole_pieces(input_files(source, "context_from", run_url)))
+    return 0
+
+
 def _find_tokenizer(node: Node, importer: Node | None, run_dir: str) -> "Tokenizer | None":
     """Load a job's tokenizer.
 
@@ -154,7 +175,11 @@ def _makes_examples(job: Job) -> bool:
 
 
 def _check_job(
-    node: Node, tokenizer: "Tokenizer", inherited_prompt: PromptDefaults | None, warn: Callable[[str], None]
+    node: Node,
+    tokenizer: "Tokenizer",
+    inherited_prompt: PromptDefaults | None,
+    context_tokens: int,
+    warn: Callable[[str], None],
 ) -> None:
     """Make examples from a job's rows as a trial, raise any error, and pass the warnings to ``warn``."""
     from tokenmill.alignment.prepare import (
@@ -166,6 +191,7 @@ def _check_job(
     )
     from tokenmill.alignment.preparing.config import PrepareConfig
     from tokenmill.alignment.preparing.inheriting import describe_inherited, inherit
+    from tokenmill.alignment.preparing.lengths import RowLengths
 
     job = node.job
     options = build(PrepareConfig, job.config, f"jobs.{job.name}.config")
@@ -185,8 +211,11 @@ def _check_job(
         task = Task(job=job, shard=shard, num_shards=1, attempt="check", job_url=folder, log=silent)
         given_options = options
         options = inherit(given_options, task, inherited_prompt or PromptDefaults())
+        lengths = RowLengths(kind=options.kind, context_tokens=context_tokens)
         try:
-            num_heldout, row_facts = try_rows(options, task, tokenizer)
+            num_heldout, row_facts = try_rows(options, task, tokenizer, lengths)
+            if options.max_tokens == "auto" and not is_sample and has_all_heldout:
+                lengths.check_dropped("jobs.JOB.config.")
             if not is_sample and has_all_heldout:
                 check_named_columns(options, [shard])
         except TokenmillError as error:
@@ -202,6 +231,8 @@ def _check_job(
         warn(inherited)
     if inherited_prompt is not None and inherited_prompt.expects_tools and not row_facts.has_tools:
         warn(TOOLS_WARNING)
+    if options.max_tokens == "auto":  # the note on truncated rows names the limit
+        options = replace(options, max_tokens=lengths.allowed_tokens)
     for warning in list_warnings(options, task, tokenizer):
         warn(warning)
     if not is_sample and has_all_heldout:
