@@ -57,6 +57,15 @@ def evidence_of(before, after, **fields):
     )
 
 
+@pytest.mark.parametrize("has_lora", [False, True])
+def test_lora_is_advised_against_forgetting_only_if_the_run_has_none(has_lora):
+    first, final = (Probes(general=scores_of({"loss": [loss, loss + 0.1] * 6})) for loss in (3, 6))
+    evidence = evidence_of(
+        {"loss": [8] * 24}, {"loss": [1] * 24}, first=first, final=final, has_lora=has_lora
+    )
+    assert ("LoRA" in list_doubts(evidence)["general_ability"]) != has_lora
+
+
 def ended(tokenizer, text):
     return [*tokenizer.encode(text), tokenizer.special.stop_ids[0]]
 

@@ -18,6 +18,7 @@ from tokenmill.alignment.updater import Updater
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.models.checkpoint.tensor_files import open_pieces
+from tokenmill.operations.results import TASKS_TITLE
 from tokenmill.recipes import load_recipe
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import TaskStopped
@@ -271,6 +272,27 @@ def test_keep_best_task_metric_selects_checkpoint_and_drives_early_stopping(
     assert (state.step, records[-1]["step"]) == (best_step, last_step)
     tuning = state.extra["tuning"]
     assert words in " ".join([tuning["verdict"], *(doubt["text"] for doubt in tuning["doubts"])])
+
+
+def test_table_of_task_metrics_names_the_step_that_won_a_tie(labelled, tmp_path, monkeypatch):
+    inputs, tasks = labelled
+    measured = iter([0.1, 0.5, 0.5])
+    monkeypatch.setattr(measuring.TaskMetrics, "measure", lambda _: {MACRO_F1: next(measured)})
+    task = task_of(tmp_path, inputs)
+    tables = {}
+    monkeypatch.setattr(type(task.report), "table", lambda _, title, rows, **__: tables.update({title: rows}))
+    outputs = run_task("sft", TRAINING | tasks | {"keep_best": "macro_f1", "num_steps": 12}, task)
+    [[*_, best_step]] = tables[TASKS_TITLE + task.job.name]
+    assert best_step == open_pieces(outputs["checkpoint"]).state.step == 12
+
+
+@pytest.mark.usefixtures("project")
+def test_answer_limit_applies_to_validation_rows_and_is_refused_without_them():
+    limit = "benchmarks.max_new_tokens=6"
+    [source] = find_training(limit, "inputs.eval_data=valid.jsonl").job.config["task_metrics"]
+    assert source["options"]["writing"]["max_new_tokens"] == 6
+    with pytest.raises(ConfigError, match="--max-new-tokens would have no effect"):
+        find_training(limit)
 
 
 def test_generation_failure_stops_training_only_if_a_task_metric_selects_the_best_step(

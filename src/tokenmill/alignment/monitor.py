@@ -220,7 +220,12 @@ class Monitor:
         self._task.report.table(f"Training of {self._task.job.name}", columns=columns, rows=rows)
 
     def _add_task_metrics(self, num_items: Mapping[str, int]) -> None:
-        """Report the first, the best and the last value of each metric of a task."""
+        """Report the first, the best and the last value of each metric of a task.
+
+        Of several steps with the best value, the table names the one that the verdict has chosen.
+        """
+        counters = self._task.counters.values
+        chosen_step = counters.get("result_step", counters.get("best_step"))
         before = self._records[0].get(BEFORE_KEY, {}) if self._records else {}
         rows = []
         for name, count in num_items.items():
@@ -230,7 +235,9 @@ class Monitor:
                 continue
             task, _, metric = name.removeprefix(TASK_PREFIX).rpartition("/")
             choose = min if metric in LOWER_IS_BETTER else max
-            best_step = choose(values, key=values.__getitem__)
+            best_value = choose(values.values())
+            best_steps = [step for step, value in values.items() if value == best_value]
+            best_step = next((step for step in best_steps if step == chosen_step), best_steps[0])
             last_step = max(values)
             cells = [f"{values[step]:.4g}" if step in values else "" for step in (0, last_step, best_step)]
             rows.append([task, metric, count, *cells, best_step])

@@ -37,7 +37,7 @@ def with_task_metrics(recipe: Recipe, draft: RecipeDraft) -> Recipe:
 
     Raises:
         ConfigError: ``keep_best`` names a metric that is not measured, ``task_metrics`` is set by hand, or
-            ``--judge`` has no rows to judge.
+            ``--judge`` or ``--max-new-tokens`` has no rows to apply to.
     """
     for job in recipe.jobs:
         if job.kind.is_tuning and job.kind.is_built_in and job.config.get(TASKS_OPTION):
@@ -53,6 +53,8 @@ def with_task_metrics(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     judge = section.get("judge")
     if judge and not any(_uses_judge(job, judge) for job in jobs):
         _report_unused_judge(draft)
+    if not any(job.config.get(TASKS_OPTION) for job in jobs):
+        _refuse_unused_answer_limit(draft)
     return replace(recipe, jobs=tuple(jobs))
 
 
@@ -72,6 +74,23 @@ def _report_unused_judge(draft: RecipeDraft) -> None:
     _log.warning("the judge stays unused until you name rows for it with --eval-data or --tasks")
 
 
+def _refuse_unused_answer_limit(draft: RecipeDraft) -> None:
+    """Refuse a typed ``--max-new-tokens`` for a new run without validation rows, unless it has benchmarks."""
+    section = draft.benchmarks or {}
+    if section.get("suite") or section.get("tasks") or draft.begun_run:
+        return
+    # A sweep or a later override may turn off the benchmarks that the limit is meant for.
+    paths = [override.path[-2:] for override in draft.overrides]
+    if ("benchmarks", "max_new_tokens") in paths and not {
+        ("benchmarks", "suite"),
+        ("benchmarks", "tasks"),
+    } & {*paths}:
+        raise ConfigError(
+            "--max-new-tokens would have no effect, since no answers are scored",
+            fix="remove it, or name the rows with --eval-data FILE or --tasks FILE",
+        )
+
+
 def _uses_judge(job: Job, judge: str) -> bool:
     configs = [job.config, *(source["options"] for source in job.config.get(TASKS_OPTION, ()))]
     return any(read_mapping(config, "conversations").get("judge") in (judge, "reward") for config in configs)
@@ -87,7 +106,7 @@ def _with_tasks(job: Job, recipe: Recipe, section: Mapping[str, Any]) -> Job:
                 fix="--keep-best true selects by the held-out accuracy",
             )
         return job
-    sources = _describe_eval_data(job, recipe, str(section.get("judge") or ""))
+    sources = _describe_eval_data(job, recipe, section)
     if section.get("tasks"):
         sources += _describe_tasks(job, recipe, section["tasks"])
     config = dict(job.config)
@@ -104,10 +123,11 @@ def _with_tasks(job: Job, recipe: Recipe, section: Mapping[str, Any]) -> Job:
     return replace(job, config=config)
 
 
-def _describe_eval_data(training: Job, recipe: Recipe, judge: str) -> list[dict[str, Any]]:
+def _describe_eval_data(training: Job, recipe: Recipe, section: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the ``task_metrics`` entry for a training job's validation rows, or an empty list.
 
-    The entry reads the rows with the same options as the job's training examples.
+    The entry reads the rows with the same options as the job's training examples. The judge and the limit
+    of an answer come from ``section``, the recipe's ``benchmarks``.
     """
     examples_job = _find_examples(training, recipe)
     if examples_job is None or examples_job.config["kind"] not in _KINDS_WITH_ANSWERS:
@@ -124,6 +144,9 @@ def _describe_eval_data(training: Job, recipe: Recipe, judge: str) -> list[dict[
     if fallback_columns := examples_job.config.get("fallback_columns"):
         conversations["fallback_columns"] = fallback_columns
     writing: dict[str, Any] = {"trained_prompt": "own_rows"}
+    if max_new_tokens := section.get("max_new_tokens"):
+        writing["max_new_tokens"] = max_new_tokens
+    judge = str(section.get("judge") or "")
     if names_function(judge):
         conversations["judge"] = "reward"
         writing["reward"] = locate_function(judge, "--judge")

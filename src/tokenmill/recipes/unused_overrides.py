@@ -18,7 +18,7 @@ from tokenmill.errors import ConfigError
 _EPOCHS_FIX = (
     "remove it, and set the length with --steps N; or, in a new run, count epochs by adding --steps 0"
 )
-_SHARED_BENCHMARK_OPTIONS = ("judge", "trained_prompt")
+_SHARED_BENCHMARK_OPTIONS = ("judge", "trained_prompt", "max_new_tokens")
 """Options of ``benchmarks`` whose flags also apply to the training and validation rows."""
 _WARMUP_FIX = "remove it, and set the warm-up with --warmup-steps N"
 

@@ -260,6 +260,7 @@ class Assessor:
             selection=self._selection,
             task_terms=terms,
             is_reward_model=model.role.head == "reward",
+            has_lora=model.role.lora is not None,
             vocab_size=model.config.vocab_size,
         )
 

@@ -96,6 +96,7 @@ class TuningEvidence:
     The comparison is None for a term whose answers cannot be shuffled.
     """
     is_reward_model: bool = False
+    has_lora: bool = False
     vocab_size: int = 1
     discarded: "TuningEvidence | None" = None
     """The evidence of the best step, if step 0 was kept in its place."""

@@ -89,7 +89,7 @@ def list_doubts(evidence: TuningEvidence) -> dict[str, str]:
         doubts["format"] = _describe_gain(evidence, outcome, change)
     general = evidence.general_change()
     if general and general.direction < 0 and has_costly_rise(general):
-        doubts["general_ability"] = _describe_cost(general)
+        doubts["general_ability"] = _describe_cost(evidence)
     if evidence.result_step == evidence.last_step:
         doubts["overfitting"] = _describe_overfitting(evidence)
     doubts["best_step"] = _describe_choice(evidence)
@@ -100,7 +100,7 @@ def list_doubts(evidence: TuningEvidence) -> dict[str, str]:
 
 def describe_details(evidence: TuningEvidence) -> list[str]:
     """Return the sentences that follow the verdict, on general ability, the chosen step and advice."""
-    sentences = [] if evidence.discarded else [_describe_cost(evidence.general_change())]
+    sentences = [] if evidence.discarded else [_describe_cost(evidence)]
     if evidence.last_step < evidence.num_steps:
         measurement = _name_selected(evidence.selection) if evidence.selection else "measurement"
         sentences.append(
@@ -382,8 +382,9 @@ def _subtract(unswapped: Scores, swapped: Scores) -> Scores:
     )
 
 
-def _describe_cost(change: ScoreChange | None) -> str:
+def _describe_cost(evidence: TuningEvidence) -> str:
     """Say how much general ability the model has lost, judged by the loss on the general texts."""
+    change = evidence.general_change()
     if change is None:
         return ""
     figures = f"the loss on {change.num_rows} short general texts went from {change.before:.3g} to "
@@ -392,7 +393,8 @@ def _describe_cost(change: ScoreChange | None) -> str:
         return f"General ability: a quick check finds no clear cost; {figures}."
     if not has_costly_rise(change):
         return f"General ability: a quick check finds a small cost; {figures}."
-    return (
-        f"General ability has suffered: {figures}. A lower learning rate, fewer steps or LoRA usually "
-        "forget less."
-    )
+    if evidence.has_lora:
+        advice = "A lower learning rate or fewer steps usually forget less."
+    else:
+        advice = "A lower learning rate, fewer steps or LoRA usually forget less."
+    return f"General ability has suffered: {figures}. {advice}"
