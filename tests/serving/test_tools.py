@@ -20,7 +20,7 @@ from tokenmill.cli.conversation.session import ChatSession
 from tokenmill.data.document import Document
 from tokenmill.inference.batch.backends import EngineBackend
 from tokenmill.inference.batch.config import BatchConfig
-from tokenmill.inference.batch.rows import BatchRequest, reject_empty, with_answer
+from tokenmill.inference.batch.rows import BatchRequest, read_sample, reject_empty
 from tokenmill.serving.app import make_app
 from tokenmill.serving.service import Service
 from tokenmill.tokens.chat.messages import Chat
@@ -248,7 +248,7 @@ def test_batch_inference_separates_tool_calls_and_reasoning_from_content() -> No
     answers = {request.row: reject_empty(answer) for request, answer in backend.answers(asked)}
     [called] = answers[0]["response"]["choices"]
     assert (calls_of(called["message"]), called["finish_reason"]) == ([("twice", {"a": 2})], "tool_calls")
-    columns = with_answer(Document(id="1", text="Twice 2?"), answers[1], config).metadata
+    columns = read_sample(answers[1], config).add_to(Document(id="1", text="Twice 2?"), "answer").metadata
     assert (columns["answer"], columns["answer_reasoning"]) == ("4", "Hm.")
     assert answers[2]["reason"] == "unfinished_reasoning"
     assert answers[3]["response"]["choices"][0]["finish_reason"] == "tool_calls"

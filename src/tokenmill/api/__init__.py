@@ -18,6 +18,7 @@ These modules define the public names of ``tokenmill``::
 These modules are shared by the functions and the commands::
 
     driving                     loads, checks and drives a run, and prints its results
+    output_file, output_keyword the file of ``--output``, and of the keyword ``output``
     run_notices                 the warnings and estimates that are printed before a run
     resuming                    the checkpoint from which a changed training job continues
     preparing                   checks of packages and trackers, and downloads, before the first task

@@ -185,7 +185,7 @@ def _write_documents(
     """Write the table of a run's documents. ``before_renaming`` gets its hash, and may discard it."""
     pieces = find_pieces([run_dir])
     file_format = find_format(path)
-    has_own_columns = keeps_columns or file_format in SHEET_FORMATS
+    has_own_columns = keeps_columns or file_format in SHEET_FORMATS or _ends_in_training_rows(run_dir)
     if has_own_columns and next(read_pieces(pieces, ReaderConfig(duplicate_ids="ignore")), None) is None:
         empty_table = EmptyTable(_read_input_columns(run_dir))
         return write_table(path, lambda: [empty_table], before_renaming=before_renaming)
@@ -203,6 +203,13 @@ def _write_documents(
     num_bytes = sum(piece.num_bytes for piece in pieces)
     num_workers = min(count_cores(), _MAX_WORKERS) if num_bytes >= _MIN_PARALLEL_BYTES else 1
     return write_table(path, list_shards, num_workers=num_workers, before_renaming=before_renaming)
+
+
+def _ends_in_training_rows(run_dir: str) -> bool:
+    """Return whether a run's result is the best samples or pairs, which trainers read by their columns."""
+    jobs = {name: folder.job for name, folder in folders_of(run_dir).items()}
+    last_jobs = (jobs[end.partition(".")[0]] for end in find_document_ends(list(jobs.values())))
+    return any(job.kind.role == "sample_selection" and job.config["select"] != "all" for job in last_jobs)
 
 
 def _read_input_columns(run_dir: str) -> list[str]:

@@ -30,6 +30,7 @@ from tokenmill.api.objects.filters import store_main_filters
 from tokenmill.api.objects.recipe_keywords import store_keywords, store_overrides
 from tokenmill.api.objects.store import open_store
 from tokenmill.api.options import output_of_function
+from tokenmill.api.output_keyword import check_requested_file, take_output_request, write_documents
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
@@ -122,7 +123,8 @@ def run(
             ``model`` may be a transformers or PEFT model, and ``reward`` or ``filter`` a function. The run
             stores such objects. With ``executor="dry-run"``, nothing runs, and the result is that of
             ``plan``. With ``smoke_test=True``, a tiny form of the recipe runs in a scratch folder, and the
-            result is the plan of the real run.
+            result is the plan of the real run. ``output="answers.csv"`` writes the run's final documents to
+            one file, which has your own columns in any format with ``keep_columns=True``.
 
     Raises:
         ConfigError: the recipe, an override or an option is invalid.
@@ -130,6 +132,7 @@ def run(
         JobError: a job has failed, or a smoke test has found a problem.
     """
     where = "tokenmill.run"
+    options, request = take_output_request(options, path_text(recipe, "recipe"))
     if options.get("executor") == DRY_RUN:
         plan_options = _select_plan_options(recipe, options, where)
         return plan(recipe, run_dir, overrides, sweep=sweep, quiet=quiet, **plan_options)
@@ -161,7 +164,11 @@ def run(
         follow_object_edits(
             recipe_run.recipe, folder, keeps_old=mode.keep_old_inputs, uses_new=mode.use_new_inputs
         )
-        smoke_test_plan = start_run(replace(recipe_run, start=start), mode, placement, notify_options, output)
+        recipe_run = replace(recipe_run, start=start, output_request=request)
+        check_requested_file(recipe_run, mode)
+        smoke_test_plan = start_run(recipe_run, mode, placement, notify_options, output)
+        if request and not mode.dry_run:
+            write_documents(folder, request.path, output, keeps_columns=request.keeps_columns)
     return smoke_test_plan or Run(folder, is_pinned=True)
 
 

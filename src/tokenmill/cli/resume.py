@@ -33,6 +33,7 @@ from tokenmill.api.options import (
     SmokeTestOption,
     print_warning,
 )
+from tokenmill.api.output_keyword import write_documents
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
 from tokenmill.api.resuming.edited_recipe import read_edited_recipe
 from tokenmill.api.resuming.loading import (
@@ -47,7 +48,7 @@ from tokenmill.api.script_variables import check_resumed_variables
 from tokenmill.cli.command import RunArgument
 from tokenmill.cli.recipe_flags import current_line, recipe_command
 from tokenmill.cli.requeued import load_saved_run
-from tokenmill.cli.run import serve_torchrun_rank, write_documents
+from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.datatrove.script_end import raise_if_script_unfinished
 from tokenmill.errors import ConfigError

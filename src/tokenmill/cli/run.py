@@ -14,6 +14,7 @@ from tokenmill.api.flags import print_flag_values, print_note
 from tokenmill.api.launcher_commands import identify_command
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, SetOption
+from tokenmill.api.output_keyword import write_documents
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.backends.processes import ProcessesExecutor, importing_torch_ahead
 from tokenmill.backends.torchrun import serve_if_rank
@@ -158,17 +159,6 @@ def _postpone(
         read_flag_overrides(recipe, placement, parse_overrides(overrides), is_plan=False)
     folder = line.choose_run_dir(recipe, run_dir)
     return postpone_command(manner.after or (), line.typed[1:], placement, folder, output)
-
-
-def write_documents(run_dir: str, path: str, output: Output, *, keeps_columns: bool) -> None:
-    """Write the file of ``--output``, and print how many documents it has."""
-    from tokenmill.api.output_file import write_output_file  # deferred: it imports all readers
-
-    count, notes = write_output_file(run_dir, path, keeps_columns=keeps_columns)
-    for note in notes:
-        print_note(note)
-    if not output.quiet:
-        print(f"documents in {path}: {count:,}", file=sys.stderr)
 
 
 def _reads_input_checkpoint(recipe: str) -> bool:

@@ -15,6 +15,7 @@ The main modules:
     generation   generates answers, which grading/ scores
     results      file formats, metrics and their errors; step_results has them for each training step
     analysis/    entries that compare, rank and publish results
+    selection/   scores the samples of a batch job, and keeps the best as rows for fine-tuning
     clean/       scores on the items that a model was not trained on
 
 >>> from tokenmill.evaluation.metrics import mean

@@ -87,6 +87,7 @@ _ROLES = {
     "evaluation.analysis.tables.*": "evaluation_part",
     "evaluation.analysis.voting.*": "evaluation_part",
     "evaluation.analysis.right_answers.*": "evaluation_part",
+    "evaluation.selection.job.run": "sample_selection",
     "evaluation.*": "analysis",
     "api.training_search.*": "analysis",
     "inference.batch.job.run": "batch_generation",

@@ -32,6 +32,7 @@ from tokenmill.operations.planning.budget import with_times
 from tokenmill.operations.report_page import html_page
 from tokenmill.operations.report_sections.files import build_text_warnings
 from tokenmill.operations.report_sections.protection import protection_figures
+from tokenmill.operations.report_sections.samples import build_sample_figures
 from tokenmill.operations.sources import list_source_rows
 from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.operations.training_labels import collect_events
@@ -245,6 +246,7 @@ def _list_figures(name: str, result: Mapping[str, Any], *, is_complete: bool) ->
     for figure in figures:
         if is_warning(figure):
             figure["rows"] = list({str(row): row for row in figure["rows"]}.values())
+    figures += build_sample_figures(name, result["counters"])
     warnings = build_text_warnings(name, result["counters"])
     return figures + warnings + protection_figures(name, result["counters"], is_complete=is_complete)
 

@@ -50,6 +50,7 @@ from tokenmill.recipes.benchmarks_config import (
 )
 from tokenmill.recipes.clean_scores import build_clean_score_jobs
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft, read_mapping
+from tokenmill.recipes.job_defaults import SAMPLING_TEMPERATURE
 from tokenmill.recipes.preflight import ModelFacts, request_tokens, tokens_needed
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import JobKind
@@ -69,8 +70,6 @@ _SHARD_ITEMS = 256
 """The number of items per shard. Fewer items are not worth loading a model for."""
 _SHARD_PROBLEMS = 32
 """The number of items per shard if the answers are generated, which takes longer."""
-_TEMPERATURE = 0.6
-"""The sampling temperature for several samples per problem, unless the suite or the user sets one."""
 _MEMORY_BYTES = 4_000_000_000
 """The memory that a task needs in addition to its model's weights."""
 _JobsByModel = Mapping[str, Sequence[str]]
@@ -555,7 +554,7 @@ class Benchmarking:
         options = self._options
         suite = self._suite.generation
         num_samples = options.samples or suite.num_samples
-        default_temperature = suite.temperature or (_TEMPERATURE if num_samples > 1 else 0.0)
+        default_temperature = suite.temperature or (SAMPLING_TEMPERATURE if num_samples > 1 else 0.0)
         if num_samples > 1 and options.temperature == 0:
             raise ConfigError(
                 "with greedy decoding, all samples of a problem would be the same",

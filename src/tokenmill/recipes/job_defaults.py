@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill.recipes.draft import RecipeDraft, paths_of
+from tokenmill.recipes.draft import RecipeDraft, paths_of, read_mapping
 from tokenmill.recipes.inherited_prompts import find_prompt_source
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.listing.samples import name_newest_sample
@@ -17,6 +17,8 @@ from tokenmill.run_folder.source_names import MAX_SOURCES
 
 _MIN_HELDOUT_QUESTIONS = 50
 """The fewest held-out questions: enough to show that a fifth of the answers have become right."""
+SAMPLING_TEMPERATURE = 0.6
+"""The default temperature for several samples of a prompt."""
 
 
 def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
@@ -104,6 +106,27 @@ def _answers_requests(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -
     return draft.is_built_in_for(job, "batch_generation")
 
 
+def _is_judged(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    """Return whether another job reads the samples of a batch job."""
+    return f"{job}.samples" in draft.sources_of("samples") and draft.is_built_in_for(job, "batch_generation")
+
+
+def _samples_repeatedly(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    """Return whether a batch job gives several samples of each row."""
+    if config.get("num_samples") in (None, 1) or not isinstance(config.get("sampling", {}), Mapping):
+        return False
+    return draft.is_built_in_for(job, "batch_generation")
+
+
+def _may_sample_equal_ids(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    """Return whether a batch job samples answers for rows whose ids need not be unique."""
+    if not read_mapping(config, "sampling").get("temperature") or config.get("format") == "openai":
+        return False
+    source = draft.inputs_of(job).get(str(read_mapping(config, "reader").get("input") or "documents"))
+    may_repeat_ids = str(source) in draft.inputs or bool(config.get("num_samples"))
+    return may_repeat_ids and draft.is_built_in_for(job, "batch_generation")
+
+
 def _evaluates_items(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
     """Return whether an evaluation job may score a fine-tuned model on the user's own rows."""
     checkpoint = draft.inputs_of(job).get("checkpoint")
@@ -144,5 +167,8 @@ _NEW_JOB_DEFAULTS = (
     _JobDefault(_generates_from_chats, {"trained_prompt": True}),
     _JobDefault(_is_export, {"exact_tokenizer": True}),
     _JobDefault(_answers_requests, {"trained_prompt": True}),
+    _JobDefault(_is_judged, {"num_samples": 1}),
+    _JobDefault(_samples_repeatedly, {"temperature": SAMPLING_TEMPERATURE}, section="sampling"),
+    _JobDefault(_may_sample_equal_ids, {"seed_by_position": True}),
     _JobDefault(_evaluates_items, {"trained_prompt": "own_rows"}, section="writing"),
 )

@@ -25,6 +25,8 @@ from tokenmill.inference.batch.server import ServerConfig
 from tokenmill.inference.batch.shard import _Tally
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.paged_model import PagedModel
+from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.inference.ranks.rank_processes import RankProcesses
@@ -104,6 +106,33 @@ def test_interrupted_batch_inference_repeats_only_the_rows_that_were_in_flight(
     batch.run(config, whole)
     assert written(second) == written(whole)
     assert written(second)["r1"].metadata["input_text"] == "the cat 1"
+
+
+@pytest.mark.not_quick
+def test_samples_of_equal_rows_differ_and_share_the_prefill_of_their_prompt(task_of, monkeypatch):
+    num_tokens = []
+    forward = PagedModel.forward
+
+    def counted(model, inputs):
+        num_tokens.extend(len(sequence.ids) for sequence in inputs)
+        return forward(model, inputs)
+
+    monkeypatch.setattr(PagedModel, "forward", counted)
+    task = task_of([{"id": "a", "text": "the cat and the dog " * 5, "who": "a child"}] * 2)
+    batch.run(config_of(num_samples=4, seed_by_position=True), task)
+    [path] = (out["path"] for out in task.outputs if out["name"].startswith("documents/"))
+    samples = [document.metadata for document in read_documents(pieces_of(Path(task.job_url, path)))]
+    assert [sample["sample"] for sample in samples] == [0, 1, 2, 3] * 2
+    assert len({sample["answer"] for sample in samples}) == 8
+    assert len([count for count in num_tokens if count > PAGE_SIZE]) == 1
+
+
+def test_row_counts_as_failed_only_if_all_its_samples_fail():
+    tally = _Tally()
+    for index in (0, 2, 3):
+        request = BatchRequest(row=index, name="a", api="chat", body={})
+        tally.add_sample(request, {"reason": "empty", "error": ""}, config_of(num_samples=2))
+    assert tally.failures == {"empty": 1}
 
 
 def test_unanswerable_batch_rows_fail_the_job_or_are_rejected_with_a_reason(task_of: MakeTask) -> None:

@@ -17,6 +17,12 @@ from tokenmill.api.driving import RunMode, start_run
 from tokenmill.api.flags import resolve_flags
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.options import output_of_function
+from tokenmill.api.output_keyword import (
+    check_requested_file,
+    is_detached,
+    take_output_request,
+    write_documents,
+)
 from tokenmill.api.placement import load_placement
 from tokenmill.api.plan_view import RunPlan
 from tokenmill.api.resuming.edited_recipe import read_edited_recipe
@@ -35,6 +41,7 @@ from tokenmill.config.yaml_values import Override, Values
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.recipes.flags.typed import read_keyword_flags
+from tokenmill.run_folder.output_request import OutputRequest, read_output_request
 from tokenmill.storage.names import PICKLES
 
 _WHERE = "tokenmill.resume"
@@ -63,6 +70,7 @@ def resume(
         quiet: show neither progress nor results.
         options: the flags of the command and of the recipe, such as ``lr=1e-4``. With
             ``executor="dry-run"`` or ``smoke_test=True``, the run stays as it is, and the result is its plan.
+            Without ``output``, the file that the run was last asked for is written.
 
     Raises:
         ConfigError: a change is invalid, or a training job cannot continue with it.
@@ -71,6 +79,7 @@ def resume(
     """
     folder = path_text(run_dir, "run_dir")
     check_range({} if from_step is None else {"from_step": from_step}, at_least=1)
+    options, output_request = take_output_request(options)
     mode = build_options(RunMode, options, _WHERE)
     own_keywords = {*RunKeywords.__annotations__, "dry_run"}
     typed_flags = read_keyword_flags({name: options[name] for name in options if name not in own_keywords})
@@ -101,5 +110,17 @@ def resume(
                 check_resumed_variables(folder, accepts_changes=mode.keep_old_inputs or mode.use_new_inputs)
             run = load_resumed_run(replace(request, overrides=[*flag_overrides, *request.overrides]))
             notify_options = load_notify_options(folder, build_options(NotifyOptions, options, _WHERE))
-            plan = start_run(run, mode, placement, notify_options, output_of_function(quiet=quiet))
+            output_request = output_request or _find_earlier_request(folder, mode)
+            run = replace(run, output_request=output_request)
+            check_requested_file(run, mode)
+            output = output_of_function(quiet=quiet)
+            plan = start_run(run, mode, placement, notify_options, output)
+        if output_request and not mode.dry_run:
+            write_documents(folder, output_request.path, output, keeps_columns=output_request.keeps_columns)
     return plan or Run(folder, is_pinned=True)
+
+
+def _find_earlier_request(run_dir: str, mode: RunMode) -> OutputRequest | None:
+    """Return the run's last request for a file, unless the run is detached or is a copy."""
+    earlier = read_output_request(run_dir)
+    return earlier if earlier and earlier.belongs_to(run_dir) and not is_detached(mode) else None

@@ -211,7 +211,14 @@ def _read_rewards(
 def mean_reward(
     function: str, row: Mapping[str, Any], texts: Sequence[str], ids: Sequence[Sequence[int]]
 ) -> float:
-    """Return the mean reward of the samples of one problem. ``ids`` is empty for a served model.
+    """Return the mean of ``reward_samples`` for a problem of an evaluation."""
+    return math.fsum(reward_samples(function, row, texts, ids, "evaluation")) / len(texts)
+
+
+def reward_samples(
+    function: str, row: Mapping[str, Any], texts: Sequence[str], ids: Sequence[Sequence[int]], resumed: str
+) -> list[float]:
+    """Return the reward of each sample of one prompt. ``ids`` is empty for a served model.
 
     Raises:
         InputError: the function raises, or does not return a number for every answer.
@@ -221,14 +228,14 @@ def mean_reward(
         answers["completions"] = [[{"role": "assistant", "content": text}] for text in texts]
     if ids:
         answers["completion_ids"] = [list(sample) for sample in ids]
-    rewards = call_reward(function, [row] * len(texts), answers, texts, InputError, "evaluation")
+    rewards = call_reward(function, [row] * len(texts), answers, texts, InputError, resumed)
     numeric_rewards = [reward for reward in rewards if reward is not None]
     if len(numeric_rewards) < len(rewards):
         raise InputError(
             "the reward function returned None for an answer, so the answer has no reward",
             where=f"{function}, for the prompt {row['prompt']!r:.200}",
-            expected="a number for every answer, so that all models are scored on the same rows",
+            expected="a number for every answer, so that all answers can be compared",
             got="None",
             fix="return a number, or remove the rows to which the reward does not apply from the file",
         )
-    return math.fsum(numeric_rewards) / len(numeric_rewards)
+    return numeric_rewards

@@ -301,6 +301,16 @@ def _check_counts(counts: Counter[str], first_by_reason: Mapping[str, str], *, i
         )
 
 
+def build_problem(row: Row, config: ConversationsConfig) -> Problem:
+    """Return the problem of a single row, by which a judge grades answers to it.
+
+    Raises:
+        RowError: the row has no answer that the judge can use.
+    """
+    problems, _ = _build_problems(row, config, task="", place="")
+    return problems[0]
+
+
 def _build_problems(
     row: Row, config: ConversationsConfig, task: str, place: str
 ) -> tuple[list[Problem], list[str]]:

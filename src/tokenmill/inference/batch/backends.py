@@ -268,8 +268,11 @@ class EngineBackend:
             for sequence in finished:
                 row, index = running.pop(sequence)
                 row.choices[index] = finished_choice(row.completions, index, sequence)
-                if (answer := row.answer) is not None:
-                    yield row.request, answer
+                if (answer := row.answer) is None:
+                    continue
+                if self._config.num_samples and "response" in answer:  # a judge may ask for the tokens
+                    answer = {**answer, "ids": list(sequence.ids)}
+                yield row.request, answer
 
     def _begin(
         self, request: BatchRequest, batcher: Batcher, running: dict[SequenceState, tuple[_RunningRow, int]]

@@ -74,9 +74,20 @@ class BatchConfig:
     stops: tuple[str, ...] = ()
     """Stop strings, which are not included in the answer. The model's end tokens always stop it too."""
     sampling: SamplingConfig = field(default_factory=SamplingConfig)
-    """Sampling options. Samples depend on the seed and the row's id."""
+    """Sampling options."""
+    num_samples: int | None = values.added(None)
+    """Number of answers to sample for each row, each of which becomes an output row.
+
+    With more than one, the temperature defaults to 0.6. If this option is set, the job also writes the output
+    ``samples``, for a judge.
+    """
+    seed_by_position: bool = values.added(False)
+    """Seed a row's samples by its position in the input as well as by its id, so that equal ids may differ.
+
+    A new run sets this to true if it samples answers to the user's own input, or sets ``num_samples``.
+    """
     max_rows: int = 64
-    """Number of rows that are answered concurrently when the job loads the model from a checkpoint.
+    """Number of answers that are generated concurrently when the job loads the model from a checkpoint.
 
     For a served model, see ``endpoint.num_connections``.
     """
@@ -99,6 +110,8 @@ class BatchConfig:
         check_range(self, "max_new_tokens", "max_rows", at_least=1)
         if self.json_schema:
             self._check_schema()
+        if self.num_samples is not None:
+            self._check_samples(self.num_samples)
         if self.system and not self.as_chat:
             raise ConfigError(
                 "a system message is set, but the prompts are not sent as conversations",
@@ -117,6 +130,31 @@ class BatchConfig:
                 where="endpoint.base_url",
                 expected='"http://127.0.0.1:{port}/v1"',
                 got=self.endpoint.base_url if self.endpoint else "no endpoint",
+            )
+
+    def _check_samples(self, num_samples: int) -> None:
+        """Raise ConfigError unless the job can give that many independent samples."""
+        check_range(self, "num_samples", at_least=1)
+        if self.format == "openai":
+            raise ConfigError(
+                "the requests of a batch file cannot be sampled several times or judged",
+                where="num_samples",
+                fix="remove --samples and --judge, and set n in each request",
+            )
+        if num_samples == 1:
+            return
+        extra_body = (self.endpoint.extra_body if self.endpoint else None) or {}
+        if extra_body.get("temperature", self.sampling.temperature) == 0:
+            raise ConfigError(
+                "all samples of a row would be equal at temperature 0",
+                where="num_samples",
+                fix="--temperature 0.6, or remove --samples",
+            )
+        if extra_body.get("seed") is not None:
+            raise ConfigError(
+                "all samples of a row would be equal with one seed for all requests",
+                where="endpoint.extra_body.seed",
+                fix="remove it, and set sampling.seed",
             )
 
     def _check_schema(self) -> None:

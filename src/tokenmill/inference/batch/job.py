@@ -21,9 +21,10 @@ def _ports(config: BatchConfig) -> Ports:
     """Return the job's inputs and outputs. It needs model files and torch only if it has no endpoint."""
     is_local = config.endpoint is None
     writer = config.writer
+    document_ports = (writer.port, writer.rejected_port, *(("samples",) if config.num_samples else ()))
     return Ports(
         needs=(config.reader.input, *(_MODEL_INPUTS if is_local else ())),
-        gives=("results",) if config.format == "openai" else (writer.port, writer.rejected_port),
+        gives=("results",) if config.format == "openai" else document_ports,
         reasons=dict.fromkeys(_MODEL_INPUTS, "connect it to a model, or set jobs.JOB.config.endpoint"),
         packages=("torch",) if is_local else (),
     )
@@ -35,7 +36,7 @@ def _ports(config: BatchConfig) -> Ports:
 @workload(lambda _: Workload(max_shard_bytes=1_000_000))
 @Preloads(("tokenmill.inference.batch.shard",))
 def run(config: BatchConfig, task: Task) -> None:
-    """Generate an answer for each input row, with a checkpoint or a served model.
+    """Generate one or several answers for each input row, with a checkpoint or a served model.
 
     Inputs: the rows (``documents`` by default), and ``checkpoint`` and ``tokenizer`` unless there is an
     endpoint.

@@ -10,7 +10,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
@@ -20,22 +20,22 @@ from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.kept_rows import restore_values, spell_cells
 from tokenmill.data.formats.reading import find_text
 from tokenmill.data.readers import number_documents
-from tokenmill.data.row_text import add_text_column
 from tokenmill.data.task_reading import keep_rows
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.api.reading import read_body, without_nulls
 from tokenmill.inference.api.responses import ResponsesRequest, build_response
 from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.batch.samples import SampledAnswer
 from tokenmill.inference.batch.table import NO_TEXT, returns_table
 from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
 from tokenmill.inference.endpoint.fields import add_extra_body, cut_at_stop
 from tokenmill.run_folder.jobs.job import Task
 
 Answer = Mapping[str, Any]
-"""The result for one row.
+"""The result of one request.
 
-A success has ``response``, an OpenAI response body. A failure has a one-word ``reason`` and an ``error``
-message.
+A success has ``response``, an OpenAI response body, and may have the generated ``ids``. A failure has a
+one-word ``reason`` and an ``error`` message.
 """
 CUT_OFF = "cut_off"
 """The reason of a row whose answer has reached the token limit."""
@@ -48,16 +48,18 @@ _APIS = {"/v1/completions": "completions", "/v1/chat/completions": "chat", _RESP
 
 @dataclass(frozen=True, kw_only=True)
 class BatchRequest:
-    """Request for one row."""
+    """Request for one sample of a row."""
 
     row: int
-    """Index of the row in the shard."""
+    """Index of the request in the shard. The samples of a row have consecutive indices."""
     name: str
-    """Identity of the row, which seeds the sampling."""
+    """Identity of the sample, which seeds the sampling."""
     api: str
     """The API that the request is for: ``completions`` or ``chat``."""
     body: Mapping[str, Any]
     """OpenAI request body."""
+    row_id: str = ""
+    """The id of the row, for messages. If it is empty, they show ``name``."""
 
     @property
     def digest(self) -> str:
@@ -67,13 +69,16 @@ class BatchRequest:
 
 @dataclass(frozen=True, kw_only=True)
 class BatchRow:
-    """Input row with its request."""
+    """Input row with its requests."""
 
     document: Document
     """The input row. For a line of a batch file, its text is the ``custom_id``."""
-    asked: BatchRequest | None
-    failure: Answer
-    """The failure to report if no request could be built, in which case ``asked`` is None."""
+    prompt: str = ""
+    """The filled prompt template."""
+    requests: tuple[BatchRequest, ...] = ()
+    """One request for each sample."""
+    failure: Answer = field(default_factory=dict)
+    """The failure to report if no request could be built, in which case ``requests`` is empty."""
 
 
 def failure(reason: str, error: str) -> Answer:
@@ -96,22 +101,20 @@ def read_rows(config: BatchConfig, task: Task, account: Account) -> Iterator[Bat
     for number, document in number_documents(task, pieces, reader, account):
         try:
             if is_batch_file:
-                request = _line_request(document, number)
+                row = BatchRow(document=document, requests=(_line_request(document, number),))
             else:
-                request = _document_request(document, number, config, is_table)
+                row = _build_document_row(document, number, config, is_table)
         except _NoRequestError as error:
-            reason, explanation = error.args
-            yield BatchRow(document=document, asked=None, failure=failure(reason, explanation))
-        else:
-            yield BatchRow(document=document, asked=request, failure={})
+            row = BatchRow(document=document, failure=failure(*error.args))
+        yield row
 
 
 class _NoRequestError(Exception):
     """A row cannot be turned into a request. The arguments are the reason and an explanation."""
 
 
-def _document_request(document: Document, number: int, config: BatchConfig, is_table: bool) -> BatchRequest:
-    """Build the request for a document or a table row, from the config's prompt template."""
+def _build_document_row(document: Document, number: int, config: BatchConfig, is_table: bool) -> BatchRow:
+    """Build the requests for a document or a table row, from the config's prompt template."""
     cells = _read_cells(document) if is_table else {}
     if config.column in document.metadata or config.column in cells:
         raise ConfigError(
@@ -135,10 +138,22 @@ def _document_request(document: Document, number: int, config: BatchConfig, is_t
     if config.stops:
         max_stops = MAX_STOPS if config.endpoint else None
         body["stop"] = list(config.stops[:max_stops])
-    body |= sampling_fields(config.sampling, document.id)
-    return BatchRequest(
-        row=number, name=document.id, api="chat" if config.as_chat else "completions", body=body
+
+    # Each sample is a request with its own seed, which any server accepts. The requests of a row follow each
+    # other, so the prefix cache computes their prompt once. A document's key does not depend on the sharding.
+    row_name = f"{document.id}@{document.key}" if config.seed_by_position else document.id
+    names = [row_name, *(f"{row_name}#{sample}" for sample in range(1, config.num_samples or 1))]
+    requests = tuple(
+        BatchRequest(
+            row=number * len(names) + sample,
+            name=name,
+            row_id=document.id,
+            api="chat" if config.as_chat else "completions",
+            body=body | sampling_fields(config.sampling, name),
+        )
+        for sample, name in enumerate(names)
     )
+    return BatchRow(document=document, prompt=prompt, requests=requests)
 
 
 def _read_cells(document: Document) -> dict[str, Any]:
@@ -159,16 +174,15 @@ def _render(template: str, document: Document, text_key: str, cells: Mapping[str
                 placeholders[name] = "" if cell is None else cell
         _check_cells(_FIELD.findall(template), placeholders, document)
 
-    def value_of(field: re.Match[str]) -> str:
-        value = (
-            placeholders.get(field[1]) if field[1] in placeholders else find_text(document.metadata, field[1])
-        )
+    def value_of(match: re.Match[str]) -> str:
+        key = match[1]
+        value = placeholders.get(key) if key in placeholders else find_text(document.metadata, key)
         if value is None:
             available = [
                 *placeholders,
                 *(name for name, value in document.metadata.items() if value is not None),
             ]
-            raise _NoRequestError("no_field", f"the row has no {field[1]!r}; it has {', '.join(available)}")
+            raise _NoRequestError("no_field", f"the row has no {key!r}; it has {', '.join(available)}")
         return value if isinstance(value, str) else storage.dump_json(value).decode().strip()
 
     return _FIELD.sub(value_of, template)
@@ -254,28 +268,21 @@ def _reasoning(answer: Answer) -> str:
     return str(message.get("reasoning") or message.get("reasoning_content") or "")
 
 
-def with_answer(document: Document, answer: Answer, config: BatchConfig) -> Document:
-    """Return a copy of a row's document with the columns of its answer added."""
+def read_sample(answer: Answer, config: BatchConfig) -> SampledAnswer:
+    """Return what the output rows need of an answer or a failure."""
+    if "reason" in answer:
+        return SampledAnswer(failure=answer)
     text, finish_reason = answer_text(answer)
     if config.endpoint and text != cut_at_stop(text, config.stops):  # a server gets only the first stops
         text = cut_at_stop(text, config.stops)
         finish_reason = "stop"
-    column = config.column
-    columns: dict[str, Any] = {
-        f"{column}_finish_reason": finish_reason,
-        f"{column}_num_tokens": (answer["response"].get("usage") or {}).get("completion_tokens"),
-    }
-    if reasoning := _reasoning(answer):
-        columns[f"{column}_reasoning"] = reasoning
-    answered = replace(document, metadata=dict(document.metadata))
-    if column == "text":
-        if answered.row_layout is not None and answered.row_layout.has_text_cells:
-            add_text_column(answered, "text", "model_")  # one answer cannot be divided among several cells
-        answered.text = text
-        answered.annotate({"input_text": document.text, **columns})
-    else:
-        answered.annotate({column: text, **columns})
-    return answered
+    return SampledAnswer(
+        text=text,
+        reasoning=_reasoning(answer),
+        finish_reason=finish_reason,
+        num_tokens=(answer["response"].get("usage") or {}).get("completion_tokens"),
+        ids=answer.get("ids", ()),
+    )
 
 
 def _find_used_sampling(request: Mapping[str, Any], config: BatchConfig) -> dict[str, float | None]:

@@ -7,7 +7,7 @@ the rows again, and writes them with their answers in input order. The entry in 
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from tokenmill.data.block_inputs import pieces_of
@@ -25,13 +25,13 @@ from tokenmill.inference.batch.rows import (
     Answer,
     BatchRequest,
     BatchRow,
-    answer_text,
     read_rows,
+    read_sample,
     reject_incomplete,
     result_line,
-    with_answer,
 )
-from tokenmill.inference.batch.table import NO_TEXT, add_answer_column, choose_column, returns_table
+from tokenmill.inference.batch.samples import SAMPLES_PORT, SampledAnswer, SampledRow
+from tokenmill.inference.batch.table import NO_TEXT, choose_column_names, returns_table
 from tokenmill.run_folder.jobs.job import Task
 
 _MAX_COUNTED_BYTES = 32_000_000
@@ -43,16 +43,17 @@ _MAX_CUT_DOCUMENT_SHARE = 0.5
 
 def write(config: BatchConfig, task: Task) -> None:
     """Answer the rows of a task's shard and write its outputs. See ``job.run`` for the errors."""
-    config = choose_column(config, task)
+    column_names = choose_column_names(config, task)
+    config = replace(config, column=column_names["answer"])
     with Answers(task) as answers:
         tally = _generate(config, task, answers)
         tally.check(task, is_corpus=config.column == "text")
-        rows = ((row, _answer(row, answers, config)) for row in read_rows(config, task, Account()))
+        rows = ((row, _list_answers(row, answers, config)) for row in read_rows(config, task, Account()))
         if config.format == "openai":
             with task.output(f"results/{task.shard_name}.jsonl") as file:
-                file.writelines(result_line(row, answer, config) for row, answer in rows)
+                file.writelines(result_line(row, answer, config) for row, [answer] in rows)
         else:
-            _write_documents(rows, config, task)
+            _write_documents(_build_sampled_rows(rows, column_names, config, task), config, task)
     tally.report(task)
 
 
@@ -62,11 +63,25 @@ class _Tally:
 
     num_rows: int = 0
     num_known: int = 0
-    """Rows that an earlier attempt had answered."""
+    """Requests that an earlier attempt had answered."""
     failures: Counter[str] = field(default_factory=Counter)
     """Rows without an answer, by reason."""
     examples: dict[str, str] = field(default_factory=dict)
     """For each failure reason, the name and the error of one such row."""
+    failed_samples: Counter[int] = field(default_factory=Counter)
+    """The number of samples without an answer, by the index of their row."""
+
+    def add_sample(self, request: BatchRequest, answer: Answer, config: BatchConfig) -> None:
+        """Count the answer to a request. Its row has failed once all its samples have."""
+        answer = reject_incomplete(answer, request, config)
+        if "reason" not in answer:
+            return
+        num_samples = config.num_samples or 1
+        row = request.row // num_samples
+        self.failed_samples[row] += 1
+        if self.failed_samples[row] == num_samples:
+            del self.failed_samples[row]
+            self.add(request.row_id or request.name, answer)
 
     def add(self, name: str, answer: Answer) -> None:
         """Count a row as failed if its answer is a failure. A row without a prompt does not count."""
@@ -105,15 +120,15 @@ class _Tally:
             task.report.bars("Why rows have no answer", unit="rows", rows=rows, by_value=True)
 
 
-def _count_rows(config: BatchConfig, task: Task) -> int:
-    """Count the shard's rows that have a request, for the progress display.
+def _count_requests(config: BatchConfig, task: Task) -> int:
+    """Count the shard's requests, for the progress display.
 
     Returns 0 if the shard is so large that reading it again would keep the model waiting.
     """
     pieces = pieces_of(task, config.reader.input)
     if sum(piece.end - piece.start for piece in pieces) > _MAX_COUNTED_BYTES:
         return 0
-    return sum(bool(row.asked) for row in read_rows(config, task, Account()))
+    return sum(len(row.requests) for row in read_rows(config, task, Account()))
 
 
 def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
@@ -121,25 +136,26 @@ def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
     tally = _Tally()
     account = account_of(task, progress="none")
     pending = _pending_requests(read_rows(config, task, account), answers, tally, config)
+    unit = "samples" if config.num_samples else "rows"
     num_answered = 0
     logged_at = time.monotonic()
     with open_backend(config, task) as backend, contextlib.closing(pending):
         meter = task.progress_meter()
-        num_rows = 0
+        num_requests = 0
         for request, answer in backend.answers(pending):
             answers.add(request.row, request.digest, answer)
             num_answered += 1
-            tally.add(request.name, reject_incomplete(answer, request, config))
+            tally.add_sample(request, answer, config)
             # Progress counts answers, not the reader's position, because the reader is far ahead.
             if meter.is_due():
-                num_rows = num_rows or _count_rows(config, task)
-                total = f" of {num_rows:,}" if num_rows else ""
-                text = f"{tally.num_known + num_answered:,}{total} rows answered"
-                meter.update(text, num_answered, num_rows - tally.num_known)
+                num_requests = num_requests or _count_requests(config, task)
+                total = f" of {num_requests:,}" if num_requests else ""
+                text = f"{tally.num_known + num_answered:,}{total} {unit} answered"
+                meter.update(text, num_answered, num_requests - tally.num_known)
             if time.monotonic() - logged_at >= _LOG_SECONDS:
-                task.log.info("%d rows answered", num_answered)
+                task.log.info("%d %s answered", num_answered, unit)
                 logged_at = time.monotonic()
-    task.log.info("%d rows answered, %d more reused from earlier attempts", num_answered, tally.num_known)
+    task.log.info("%d %s answered, %d more reused from earlier attempts", num_answered, unit, tally.num_known)
     report_reading(task, account)
     return tally
 
@@ -150,72 +166,109 @@ def _pending_requests(
     """Yield the requests that have no saved answer, and count all rows in ``tally``."""
     for row in rows:
         tally.num_rows += 1
-        if row.asked is None:
-            tally.add(row.document.id, row.failure)
-        elif (saved_answer := answers.get(row.asked.row, row.asked.digest)) is None:
-            yield row.asked
-        else:
-            tally.num_known += 1
-            tally.add(row.asked.name, reject_incomplete(saved_answer, row.asked, config))
+        tally.add(row.document.id, row.failure)
+        for request in row.requests:
+            saved_answer = answers.get(request.row, request.digest)
+            if saved_answer is None:
+                yield request
+            else:
+                tally.num_known += 1
+                tally.add_sample(request, saved_answer, config)
 
 
-def _answer(row: BatchRow, answers: Answers, config: BatchConfig) -> Answer:
-    """Return a row's stored answer, or its failure if it has no request or its answer is incomplete."""
-    if row.asked is None:
-        return row.failure
-    answer = answers.get(row.asked.row, row.asked.digest)
-    assert answer is not None, "the input has changed while it was read"
-    return reject_incomplete(answer, row.asked, config)
+def _list_answers(row: BatchRow, answers: Answers, config: BatchConfig) -> list[Answer]:
+    """Return the stored answer of each sample of a row, or a failure if there is no complete answer."""
+    if row.failure:
+        return [row.failure] * (config.num_samples or 1)
+    row_answers = []
+    for request in row.requests:
+        answer = answers.get(request.row, request.digest)
+        assert answer is not None, "the input has changed while it was read"
+        row_answers.append(reject_incomplete(answer, request, config))
+    return row_answers
 
 
-def _write_documents(rows: Iterator[tuple[BatchRow, Answer]], config: BatchConfig, task: Task) -> None:
-    """Write the answered documents, and send failed rows to the rejected port with their reason.
-
-    In a user's table, a failed row also stays in the main output, with an empty answer.
-    """
-    samples = Samples()
-    writer = config.writer
+def _build_sampled_rows(
+    rows: Iterator[tuple[BatchRow, list[Answer]]],
+    column_names: Mapping[str, str],
+    config: BatchConfig,
+    task: Task,
+) -> Iterator[SampledRow]:
     is_table = returns_table(config, task)
+    for row, answers in rows:
+        yield SampledRow(
+            document=row.document,
+            prompt=row.prompt,
+            system=config.system,
+            chat_template_kwargs=dict(config.chat_template_kwargs or {}),
+            answers=[read_sample(answer, config) for answer in answers],
+            is_table_row=is_table and row.document.row_layout is not None,
+            column_names=column_names,
+        )
+
+
+def _write_documents(rows: Iterator[SampledRow], config: BatchConfig, task: Task) -> None:
+    """Write a document for each sample, and send failed samples to the rejected port with their reason.
+
+    In a user's table, a failed sample also stays in the main output, with an empty answer.
+    """
+    examples = Samples()
+    writer = config.writer
+    stored_format = replace(writer, format="documents")
     with contextlib.ExitStack() as stack:
         main_writer = stack.enter_context(PortWriter(task, writer.port, writer))
         rejected_writer = None
         if writer.rejected_port:
-            port_writer = PortWriter(
-                task, writer.rejected_port, replace(writer, format="documents"), skip_empty=True
-            )
+            port_writer = PortWriter(task, writer.rejected_port, stored_format, skip_empty=True)
             rejected_writer = stack.enter_context(port_writer)
-        for row, answer in rows:
-            is_table_row = is_table and row.document.row_layout is not None
-            if is_table_row:
-                _count_outcome(answer, task)
-            if "reason" not in answer:  # the row was answered
-                document = with_answer(row.document, answer, config)
-                main_writer.write(add_answer_column(document, config.column) if is_table_row else document)
-                samples.keep(_report_sample(document, config))
-                task.counters.add("batch/tokens", document.metadata[f"{config.column}_num_tokens"] or 0)
-                continue
-            if is_table_row:
-                main_writer.write(add_answer_column(row.document, config.column))
-            if answer["reason"] == NO_TEXT:
-                continue
-            row.document.annotate({"rejected_by": "batch", **answer})
-            samples.reject(row.document, "batch", answer["reason"])
-            if rejected_writer is not None:
-                rejected_writer.write(row.document)
-    task.report.texts("Answers", items=samples.kept)
-    task.report.texts("Rows without an answer", items=samples.rejected)
+        samples_writer = None
+        if config.num_samples:
+            samples_writer = stack.enter_context(PortWriter(task, SAMPLES_PORT, stored_format))
+        for row in rows:
+            if samples_writer is not None:
+                samples_writer.write(row.to_document())
+            for document in _list_outputs(row, config, task, examples):
+                main_writer.write(document)
+            for document in _list_rejected(row, examples):
+                if rejected_writer is not None:
+                    rejected_writer.write(document)
+    task.report.texts("Answers", items=examples.kept)
+    task.report.texts("Rows without an answer", items=examples.rejected)
 
 
-def _count_outcome(answer: Answer, task: Task) -> None:
-    """Count empty, failed and truncated rows, which a table's answer column does not reveal.
+def _list_outputs(row: SampledRow, config: BatchConfig, task: Task, examples: Samples) -> Iterator[Document]:
+    """Yield the output rows of a row's samples, count them, and offer them to the report."""
+    for index, answer in enumerate(row.answers):
+        if row.is_table_row or len(row.answers) > 1:
+            _count_outcome(answer, task)
+        document = row.build_output(index)
+        if document is None:
+            continue
+        if not answer.failure:
+            examples.keep(_report_sample(document, config))
+            task.counters.add("batch/tokens", answer.num_tokens or 0)
+        yield document
+
+
+def _list_rejected(row: SampledRow, examples: Samples) -> Iterator[Document]:
+    """Yield the row with the reason for each sample that has failed, and offer it to the report."""
+    for answer in row.answers:
+        if answer.failure and answer.failure["reason"] != NO_TEXT:
+            document = replace(row.document, metadata=dict(row.document.metadata))
+            document.annotate({"rejected_by": "batch", **answer.failure})
+            examples.reject(document, "batch", answer.failure["reason"])
+            yield document
+
+
+def _count_outcome(answer: SampledAnswer, task: Task) -> None:
+    """Count empty, failed and truncated answers, which a table's answer column does not reveal.
 
     The run's warnings report these counts.
     """
-    if "reason" in answer:
-        task.counters.add(
-            "batch/rows_without_text" if answer["reason"] == NO_TEXT else "batch/rows_failed", 1
-        )
-    elif answer_text(answer)[1] == "length":
+    if answer.failure:
+        is_empty = answer.failure["reason"] == NO_TEXT
+        task.counters.add("batch/rows_without_text" if is_empty else "batch/rows_failed", 1)
+    elif answer.finish_reason == "length":
         task.counters.add("batch/rows_cut", 1)
 
 

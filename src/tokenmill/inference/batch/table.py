@@ -30,14 +30,24 @@ def returns_table(config: BatchConfig, task: Task) -> bool:
     return reads_given_table(task, config.reader)
 
 
-def choose_column(config: BatchConfig, task: Task) -> BatchConfig:
-    """Return the config with the default answer column renamed if the table already has that column.
+def choose_column_names(config: BatchConfig, task: Task) -> dict[str, str]:
+    """Return the names of the new columns ``answer``, ``sample`` and ``score``.
 
-    Every shard checks the first rows of the whole input, so that all shards choose the same name.
+    A default name gets a prefix if the table already has that column. Every shard checks the first rows of
+    the whole input, so that all shards choose the same names.
     """
+    has_default_column = config.column == BatchConfig.column
+    taken_names = _list_columns(config, task) if has_default_column or config.num_samples else set()
+    column = find_free_name(config.column, "model_", taken_names) if has_default_column else config.column
+    others = {name: find_free_name(name, "model_", {*taken_names, column}) for name in ("sample", "score")}
+    return {"answer": column, **others}
+
+
+def _list_columns(config: BatchConfig, task: Task) -> set[str]:
+    """Return the columns in the first rows of the user's table, if the job returns that table."""
     shard_pieces = pieces_of(task, config.reader.input)
-    if config.column != BatchConfig.column or not shard_pieces or not returns_table(config, task):
-        return config
+    if not shard_pieces or not returns_table(config, task):
+        return set()
     tables = (
         piece
         for piece in find_whole_input(task, shard_pieces[0]).pieces
@@ -50,12 +60,13 @@ def choose_column(config: BatchConfig, task: Task) -> BatchConfig:
     for _, document in islice(number_documents(task, tables, reader, account), _SAMPLE_ROWS):
         if document.row_layout is not None:
             taken_names.update(document.metadata, document.row_layout.columns)
-    return replace(config, column=find_free_name(config.column, "model_", taken_names))
+    return taken_names
 
 
-def add_answer_column(document: Document, column: str) -> Document:
-    """Return a row with ``column`` appended to its layout. The cell is empty if the row has no answer."""
+def append_column(document: Document, column: str, column_type: str) -> Document:
+    """Return a row with ``column`` appended to its layout. The cell is empty unless the metadata has it."""
     layout = document.row_layout
     assert layout is not None
-    layout = layout._replace(columns=(*layout.columns, column), types=(*layout.types, (column, '"string"')))
+    types = (*layout.types, (column, f'"{column_type}"'))
+    layout = layout._replace(columns=(*layout.columns, column), types=types)
     return replace(document, metadata={column: None, **document.metadata}, row_layout=layout)

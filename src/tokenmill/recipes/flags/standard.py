@@ -305,7 +305,10 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "loss-type": StandardOption("NAME", "Variant of the loss.", "training:loss,loss_type"),
     "num-generations": StandardOption(
-        "N", "Number of answers sampled per prompt.", "training:num_samples", "group-size"
+        "N",
+        "Number of answers sampled per prompt.",
+        "training:num_samples batch_generation:num_samples",
+        "group-size",
     ),
     "max-new-tokens": StandardOption(
         "N",
@@ -400,7 +403,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     "judge": StandardOption(
         "NAME",
         "Judge the answers to your rows with a checker, such as number, or with FILE.py:FUNCTION.",
-        "benchmarks.judge",
+        "sample_selection:judge benchmarks.judge",
     ),
     "report-to": StandardOption(
         "NAMES", "Trackers: wandb, tensorboard, mlflow or trackio.", "tracking.trackers", "tracker trackers"
@@ -536,6 +539,8 @@ _HINTS = {
     "lora-targets": "fine-tuning takes --lora-target-modules, as in q_proj,v_proj",
     "metric-for-best-model": "--keep-best METRIC selects the best step, as in --keep-best macro_f1; "
     "--keep-best true selects by the held-out loss",
+    "keep-best best-of": "the recipe batch keeps the best answer of each prompt with --samples N "
+    "--judge NAME --keep best",
     "greater-is-better": "remove the flag: --keep-best METRIC knows whether higher or lower is better",
     "seeds": "a training job takes one --seed; --sweep JOB.seed=1,2,3 repeats that job with each seed",
     "eval-split": "--validation-share 0.1 holds out a part of the data",

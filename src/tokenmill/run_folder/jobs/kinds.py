@@ -102,6 +102,7 @@ ROLE_FACTS: Mapping[str, RoleFacts] = {
     "leaderboard": RoleFacts("evaluation", "numbers"),
     "generation": RoleFacts("inference", "text"),
     "batch_generation": RoleFacts("inference", "documents", {"results": "text"}),
+    "sample_selection": RoleFacts("inference", "documents"),
     "draft_heads": RoleFacts("inference", "weights"),
     "server": RoleFacts("inference", "numbers"),
     "check": RoleFacts("check", "numbers"),
