@@ -57,6 +57,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     follow: bool
     clean_scores: bool
     judge: str | Callable[..., Any]
+    choose_labels: bool
     prompt_column: str
     completion_column: str
     columns: Mapping[str, str]

@@ -58,6 +58,14 @@ class BenchmarkOptions:
             "NAME",
         ),
     ] = ""
+    choose_labels: Annotated[
+        bool,
+        typer.Option(
+            "--choose-labels",
+            help="Classify your rows by the likelihood of each label in their file, instead of generating "
+            "answers. --output-items then has the probabilities.",
+        ),
+    ] = False
     prompt_column: Annotated[
         str,
         _option(

@@ -134,7 +134,7 @@ class ModelBackend:
 
     def _is_own(self, question: Question) -> bool:
         """Return whether a question comes from the user's own data, not from a published benchmark."""
-        is_conversation = isinstance(question, Problem) and question.chat is not None
+        is_conversation = not isinstance(question, HeldoutText) and question.chat is not None
         return is_conversation or question.task in self.own_tasks
 
     def estimate_size(self, question: Question) -> int:

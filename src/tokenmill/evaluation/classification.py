@@ -88,7 +88,8 @@ def _read_choices(records: Sequence[Record], metric: str) -> Classification | No
     Returns None unless all items offer the same choices and have exactly one correct choice.
     """
     offered = {choice.strip() for choice in records[0].get("choices", ())}
-    if offered <= set(string.ascii_uppercase):  # a letter means a different answer in each item
+    # Unless it is one of a file's labels, a letter means a different answer in each item.
+    if offered <= set(string.ascii_uppercase) and not records[0].get("has_labels"):
         return None
     for record in records:
         if record.get("also_right") or {choice.strip() for choice in record["choices"]} != offered:

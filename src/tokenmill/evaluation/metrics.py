@@ -130,9 +130,21 @@ def soft_score(scores: ChoiceScores, normalisation: str) -> float:
     values = scores.normalised(normalisation)
     if len(values) == 1:
         return math.exp(values[0])
-    max_value = max(values)
-    weights = [math.exp(value - max_value) for value in values]
+    weights = _exponentiate(values)
     return math.fsum(weights[index] for index in scores.right) / math.fsum(weights)
+
+
+def probabilities(scores: ChoiceScores) -> list[float]:
+    """Return the probability of each choice, given that the answer is one of the choices."""
+    weights = _exponentiate(scores.logprobs)
+    total = math.fsum(weights)
+    return [weight / total for weight in weights]
+
+
+def _exponentiate(values: Sequence[float]) -> list[float]:
+    """Return the numerators of a softmax, scaled so that the largest is 1."""
+    max_value = max(values)
+    return [math.exp(value - max_value) for value in values]
 
 
 def mean(values: Sequence[float]) -> Estimate:

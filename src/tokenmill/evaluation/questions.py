@@ -154,6 +154,8 @@ def check_questions(questions: Sequence[Question], config: EvaluateConfig) -> No
         InputError: two questions of a task have the same id.
     """
     config.writing.check()
+    if config.endpoint is not None:
+        _check_served_labels(questions)
     _check_chat_options(questions, config)
     has_core_items = any(isinstance(question, Item) and question.span for question in questions)
     if has_core_items:
@@ -175,7 +177,7 @@ def _check_chat_options(questions: Sequence[Question], config: EvaluateConfig) -
         prompts_are_chats = config.endpoint.api == "chat"
     else:
         prompts_are_chats = config.as_chat or config.writing.as_chat
-    has_conversations = any(isinstance(question, Problem) and question.chat for question in questions)
+    has_conversations = bool(_list_chats(questions))
     if has_conversations and config.endpoint is not None and not prompts_are_chats:
         raise ConfigError(
             "conversations need a chat API",
@@ -188,6 +190,24 @@ def _check_chat_options(questions: Sequence[Question], config: EvaluateConfig) -
             where="writing.chat_template_kwargs",
             fix="set endpoint.api=chat" if config.endpoint else "set as_chat=true",
         )
+
+
+def _list_chats(questions: Sequence[Question]) -> list[Chat]:
+    return [
+        question.chat for question in questions if not isinstance(question, HeldoutText) and question.chat
+    ]
+
+
+def _check_served_labels(questions: Sequence[Question]) -> None:
+    """Raise ``ConfigError`` if labels need a chat template or an end token, which an endpoint lacks."""
+    for question in questions:
+        if isinstance(question, Item) and (question.chat or question.needs_end_token):
+            raise ConfigError(
+                "an endpoint can score labels only after a plain prompt, and only if no label is the start "
+                "of another",
+                where=f"task {question.task}",
+                fix="name the model's folder or run, without an endpoint; or omit --choose-labels",
+            )
 
 
 def _check_unique_ids(questions: Sequence[Question]) -> None:
@@ -228,11 +248,13 @@ def check_template(backend: ModelBackend, questions: Sequence[Question], task: T
         if name not in tokenizer.special.chat_template:
             task.warn(f"writing.chat_template_kwargs: the model's chat template does not read {name}")
     if backend.engine is not None:
-        chats = [question.chat for question in questions if isinstance(question, Problem) and question.chat]
+        chats = _list_chats(questions)
         if backend.writing.as_chat and len(chats) < len(questions):
             chats.append(Chat(()))  # a benchmark's question has no system message
         warn_of_missing_tools(task, backend.engine.state, chats)
-    scores_choices_as_chat = backend.as_chat and any(isinstance(question, Item) for question in questions)
+    scores_choices_as_chat = backend.as_chat and any(
+        isinstance(question, Item) and not question.chat for question in questions
+    )
     if scores_choices_as_chat and opened_reasoning(
         tokenizer.decode(question_ids(backend.choice_tokenizer, "?", as_chat=True))
     ):

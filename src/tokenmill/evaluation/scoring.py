@@ -5,7 +5,7 @@
 To find a choice's tokens, query + choice is tokenized as a whole, and as many tokens as the query alone has
 are cut off. Trailing spaces of the query move to the choices first, because tokenizers join a space to the
 following word. Items of the CORE suite set a ``span``, which selects the scored tokens by other rules (see
-``encode_span``).
+``encode_span``). The labels of a conversation are tokenized as in fine-tuning (see ``_encode_labels``).
 """
 
 import functools
@@ -14,13 +14,15 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.tasks.core import Span
 from tokenmill.evaluation.tasks.items import Item
 from tokenmill.inference.requests import Score, ScoreRequest
+from tokenmill.tokens.chat.messages import Chat, Message
+from tokenmill.tokens.chat.turns import last_turn
 from tokenmill.tokens.prompts import prompt_ids, templated_ids, templated_message, text_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -251,7 +253,19 @@ def _encode_item(tokenizer: Tokenizer, item: Item, as_chat: bool) -> list[tuple[
     query = item.prefix + item.query
     if item.span:
         return encode_span(tokenizer, query, item.choices, item.span)
-    return encode_choices(tokenizer, query, [*item.choices, *item.openings], as_chat=as_chat)
+    if item.chat is not None:
+        return _encode_labels(tokenizer, item.chat, item.choices)
+    pairs = encode_choices(tokenizer, query, [*item.choices, *item.openings], as_chat=as_chat)
+    if item.needs_end_token:
+        return [(context, (*continuation, tokenizer.end_id)) for context, continuation in pairs]
+    return pairs
+
+
+def _encode_labels(tokenizer: Tokenizer, chat: Chat, labels: Sequence[str]) -> list[tuple[Ids, Ids]]:
+    """Return the context and the tokens of each label as the assistant's answer, with its end token."""
+    answered = (replace(chat, messages=(*chat.messages, Message("assistant", label))) for label in labels)
+    turns = (last_turn(tokenizer, conversation) for conversation in answered)
+    return [(tuple(prompt), tuple(answer)) for prompt, answer in turns]
 
 
 def score_items(
@@ -332,6 +346,7 @@ def choice_record(item: Item, scores: Sequence[Score], num_tokens: Sequence[int]
         **_lengths(item.choices),
         "num_tokens": list(num_tokens),
         "dropped_tokens": 0,
+        **({"has_labels": True} if item.has_labels else {}),
         **({"opening_logprobs": openings} if openings else {}),
     }
 

@@ -86,7 +86,7 @@ def _describe_config(config: EvaluateConfig, backend: ModelBackend) -> dict[str,
     if config.conversations is None:
         del values["conversations"]
     else:
-        for key in ("tool_calls", "answer_columns", "fallback_columns"):
+        for key in ("tool_calls", "answer_columns", "fallback_columns", "choose_labels"):
             if not values["conversations"][key]:
                 del values["conversations"][key]
     if backend.engine is not None:

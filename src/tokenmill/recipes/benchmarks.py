@@ -319,7 +319,7 @@ class Benchmarking:
             self._files,
             build_config(),
             self._option,
-            finds_calls=not self._judge,
+            finds_calls=not (self._judge or self._options.choose_labels),
             shares_judge=self._shares_judge,
             has_model=has_model,
         )
@@ -377,6 +377,8 @@ class Benchmarking:
             writing["trained_prompt"] = options.trained_prompt
         if options.system is not None:
             writing["system_prompt"] = options.system
+        if options.choose_labels:
+            conversations["choose_labels"] = True
         if self._task_kinds.has_calls:
             conversations["tool_calls"] = True
         if self._columns:

@@ -69,6 +69,8 @@ class BenchmarksConfig:
     It may also be a reward function, ``MODULE.FUNCTION`` or ``FILE.py:FUNCTION``, which then also grades the
     defined tasks that have ``judge: reward``.
     """
+    choose_labels: bool = added(False)
+    """Answer the rows of a file with the likeliest of that file's labels, instead of a generated text."""
     columns: Mapping[str, str] | None = added(None)
     """Maps standard column names to the names in your files of conversations: ``{prompt: task.text}``.
 

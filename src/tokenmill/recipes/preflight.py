@@ -156,9 +156,8 @@ def _measure_own_rows(rows: Sequence[Item | Problem], tokenizer: Tokenizer, conf
 
 def _count_characters(item: Item | Problem) -> int:
     """Estimate the size of an item, including a chat's tools and tool calls."""
-    if isinstance(item, Item):
-        return len(item.query) + max(map(len, item.choices))
-    return len(item.query if item.chat is None else repr(item.chat))
+    num_characters = len(item.query if item.chat is None else repr(item.chat))
+    return num_characters + max(map(len, item.choices)) if isinstance(item, Item) else num_characters
 
 
 def request_tokens(written: str, tokenizer: Tokenizer) -> dict[str, int]:
@@ -186,7 +185,7 @@ def _count_tokens(item: Item | Problem, tokenizer: Tokenizer, config: EvaluateCo
     """Return the context length that an item needs for its prompt, in the chat template, and its answer."""
     writing = config.writing
     text = item.prefix + item.query
-    chat = item.chat if isinstance(item, Problem) else None
+    chat = item.chat
     if chat is None and (config.as_chat or (isinstance(item, Problem) and writing.as_chat)):
         chat = Chat((Message("user", text),))
     if chat is not None and tokenizer.special.chat_template:

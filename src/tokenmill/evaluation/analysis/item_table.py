@@ -38,6 +38,8 @@ class ModelAnswer(NamedTuple):
     """The mean score of the samples, or None if the task has no per-item score."""
     extracted: Sequence[str | None] = ()
     """The part of each sample that the judge compared with the right answer."""
+    probabilities: Sequence[float] = ()
+    """The probability of each of the item's choices, if they are the labels of a file."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -129,7 +131,8 @@ def _read_chosen(record: Record, metric: str) -> ModelAnswer:
     chosen = record["choices"][values.index(max(values))].strip()
     # An item with a single choice counts as answered only if greedy decoding generates that choice.
     has_answer = len(values) > 1 or scores.is_greedy
-    return ModelAnswer([chosen] if has_answer else [], measure(scores, normalisation))
+    probabilities = metrics.probabilities(scores) if record.get("has_labels") else ()
+    return ModelAnswer([chosen] if has_answer else [], measure(scores, normalisation), (), probabilities)
 
 
 def _read_harness_chosen(record: Record, metric: str, score: float | None) -> ModelAnswer:
@@ -202,8 +205,10 @@ def list_rows(
         "also_right": any(len(item.right) > 1 for item in items),
     }
     answer_columns = {model: _name_answer_columns(items, model) for model in models}
+    probability_columns = {model: _name_probability_columns(items, model) for model in models}
     taken_names = {*fixed_columns, *(f"{model}_score" for model in models)}
     taken_names.update(name for names in answer_columns.values() for name in names)
+    taken_names.update(name for names in probability_columns.values() for name in names.values())
     taken_names.update(f"{model}_{suffix}" for model in searches for suffix in _SEEN_SUFFIXES)
     user_columns = _name_other_columns(items, taken_names)
     for item in items:
@@ -223,6 +228,8 @@ def list_rows(
             row.update(dict.fromkeys(names))  # an item with fewer samples leaves the other columns empty
             row.update(zip(names, answer.texts, strict=False))
             row[f"{model}_score"] = answer.score
+            by_label = dict(zip(item.choices, answer.probabilities, strict=False))
+            row |= {name: by_label.get(label) for label, name in probability_columns[model].items()}
             if model in searches:
                 row |= _describe_seen(item, model, searches[model])
         user_cells = {name: item.columns.get(source) for source, name in user_columns.items()}
@@ -247,6 +254,13 @@ def _name_answer_columns(items: Sequence[ScoredItem], model: str) -> list[str]:
     if num_samples < 2:
         return [f"{model}_answer"]
     return [f"{model}_answer_{number}" for number in range(1, num_samples + 1)]
+
+
+def _name_probability_columns(items: Sequence[ScoredItem], model: str) -> dict[str, str]:
+    """Return the name of the column with a model's probability of each label, by the label."""
+    labelled = (item for item in items if model in item.answers and item.answers[model].probabilities)
+    labels = dict.fromkeys(label for item in labelled for label in item.choices)
+    return {label: f"{model}_probability_{label}" for label in labels}
 
 
 def _name_other_columns(items: Sequence[ScoredItem], taken: set[str]) -> dict[str, str]:

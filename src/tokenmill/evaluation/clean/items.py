@@ -151,13 +151,15 @@ def strip_prompt(item: Item | Problem, row_answers: Sequence[str] = ()) -> Searc
     question = item.query
     if isinstance(item, Problem):
         answers = [] if item.judge == PYTHON else list(item.answers)  # a program's answers are its tests
-        if item.chat is not None:
-            passage, question = _split_turns(item)
+    elif item.has_labels:  # the other labels say nothing about this item
+        answers = [item.choices[item.gold]]
     elif item.common_end or not item.query.strip():  # the choices are the variants of one sentence
         question += item.choices[item.gold]
         answers = list(item.openings or item.choices)
     else:
         answers = [item.choices[item.gold], *item.choices]
+    if item.chat is not None:
+        passage, question = _split_turns(item)
 
     # The matcher takes listed choices out of the question. Their letters are not answers to search for.
     answers = [answer for answer in answers if f"\n{answer.strip()}. " not in question]
@@ -171,7 +173,7 @@ def strip_prompt(item: Item | Problem, row_answers: Sequence[str] = ()) -> Searc
     )
 
 
-def _split_turns(problem: Problem) -> tuple[str, str]:
+def _split_turns(problem: Item | Problem) -> tuple[str, str]:
     """Return a conversation's other turns without system messages, and then the user's last message."""
     assert problem.chat is not None
     messages = [message for message in problem.chat.messages if message.role != "system"]

@@ -84,6 +84,8 @@ class ConversationsConfig:
 
     A name may contain the wildcard ``*``.
     """
+    choose_labels: bool = added(False)
+    """Answer each row with the likeliest of its file's labels, which are the distinct answers of the file."""
 
     def __post_init__(self) -> None:
         # This judge would run each row's own solution as the tests, and those would always pass.
@@ -93,6 +95,12 @@ class ConversationsConfig:
                 where="judge",
                 got=PYTHON,
                 fix="define a task in YAML with judge: python, whose answers are the tests",
+            )
+        if self.choose_labels and (self.judge != REPLY or self.tool_calls or self.answer_columns):
+            raise ConfigError(
+                "choosing among labels cannot be combined with a judge, tool calls or stored answers",
+                where="choose_labels",
+                fix="omit --choose-labels, or omit --judge and --answers",
             )
         if self.tool_calls and (self.judge == REWARD or not self.as_chat):
             raise ConfigError(

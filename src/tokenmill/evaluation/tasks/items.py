@@ -13,6 +13,7 @@ are read by ``tokenmill.data.rows``, and any damaged row is an error.
 
 import dataclasses
 import hashlib
+import itertools
 import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -71,11 +72,22 @@ class Item:
     """A suffix that all choices share. Partial scoring compares only the likelihood of this suffix."""
     span: Span = ""
     """The rule for which tokens are scored. Set only for the items of CORE."""
+    has_labels: bool = False
+    """Whether the choices are the labels of a file, as with ``choose_labels``."""
+    chat: Chat | None = field(default=None, hash=False)
+    """The conversation that a label answers, if the item is a chat. ``query`` is then only for display."""
 
     @property
     def digest(self) -> str:
         """SHA-256 of everything that determines the item's scores."""
         return _digest(self)
+
+    @property
+    def needs_end_token(self) -> bool:
+        """Whether a label is the start of another, so that it would always win without an end token."""
+        if not self.has_labels:
+            return False
+        return any(later.startswith(earlier) for earlier, later in itertools.pairwise(sorted(self.choices)))
 
     @property
     def openings(self) -> tuple[str, ...]:
@@ -134,7 +146,7 @@ def _digest(value: Item | Problem) -> str:
     if fields.get("row"):  # a table may hold dates and bytes
         fields["row"] = json.dumps(fields["row"], default=str)
     # Leave out optional fields when they are empty, so that items keep their stored digests.
-    for key in ("common_end", "span", "chat", "row"):
+    for key in ("common_end", "span", "has_labels", "chat", "row"):
         if not fields.get(key):
             fields.pop(key, None)
     return hashlib.sha256(storage.dump_json(fields)).hexdigest()

@@ -59,6 +59,7 @@ from tokenmill.evaluation.tasks.items import (
     place_of,
     read_rows,
 )
+from tokenmill.evaluation.tasks.labels import LABEL_METRIC, read_labelled, read_labels
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Benchmark, GenerativeQuestion, Question, Row
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES, PromptingConfig, Suite
 from tokenmill.run_folder.jobs.job import Piece
@@ -129,6 +130,7 @@ class TaskManager:
         self._has_model = has_model
         self._builders: dict[str, _PromptBuilder] = {}
         self._task_names: dict[str, str] = {}
+        self._labels: dict[str, Sequence[str]] = {}
 
     def name_tasks(self, pieces: Iterable[Piece]) -> None:
         """Give files of the same name different tasks. ``pieces`` are all item files of the evaluation.
@@ -278,6 +280,9 @@ class TaskManager:
         """
         if name == PREPARED and paths.is_description(piece.url):  # such as the README of a dataset folder
             return
+        if self._conversations.choose_labels and self.holds_conversations(piece):
+            yield from self._read_labelled(piece, on_row)
+            return
         if self.holds_conversations(piece):
             self.conversation_metrics |= list_metrics(self.task_of(piece), self._conversations)
             yield from read_conversations(
@@ -318,6 +323,16 @@ class TaskManager:
             return parse_prepared(row) if is_prepared else builder.item(row, default_id)
 
         yield from read_rows(piece, make, name, self.benchmarks[name].min_choices, reader, on_row)
+
+    def _read_labelled(self, piece: Piece, on_row: OnRow) -> Iterator[Item]:
+        """Return the rows of a file of conversations as items whose choices are the file's labels."""
+        task = self.task_of(piece)
+        self.conversation_metrics[task] = LABEL_METRIC
+        if piece.url not in self._labels:
+            self._labels[piece.url] = read_labels(piece, self._conversations)
+        return read_labelled(
+            piece, self._conversations, self._labels[piece.url], self.warnings, on_row, task=task
+        )
 
     def _read_choice_rows(self, piece: Piece, on_row: OnRow) -> Iterator[Item | Problem]:
         """Read a file of questions, choices and answers as a zero-shot task, and record its metric."""

@@ -258,6 +258,12 @@ def check_task_files(
     kinds.has_benchmarks = bool(builtin_names)
     if kinds.has_calls:
         _check_names_of_calls(task_urls)
+    if options.choose_labels and not kinds.has_conversations:
+        raise ConfigError(
+            "labels are to be chosen, but no task is a file of prompts with their labels",
+            where=option("choose_labels"),
+            fix="remove the option, or add such a file to the tasks",
+        )
     kinds.takes_judge = kinds.has_conversations or REWARD in judges
     if shares_judge and not kinds.takes_judge:  # the judge is meant for other rows
         config = _without_judge(config)
