@@ -79,6 +79,7 @@ TRL_KEYS = {"optimizer": "optim", "schedule": "lr_scheduler_type"}
     [
         *((name, value) for name, values in TRL_VALUES.items() for value in values),
         ("lora-target-modules", "all-linear"),
+        ("lora-target-modules", "c_attn"),
         ("max-grad-norm", "0"),
         ("max-grad-norm", "0.3"),
         ("max-steps", "-1"),
@@ -97,6 +98,16 @@ def test_trl_option_gives_the_same_config_from_a_converted_file_as_from_a_flag(n
     assert overrides
     converted, flagged = (load_recipe(str(RECIPE), each, need_inputs=False) for each in ([], overrides))
     assert [job.config for job in flagged.jobs] == [job.config for job in converted.jobs]
+
+
+def test_target_modules_flag_keeps_a_regular_expression_whole_and_replaces_the_layers_of_a_recipe():
+    convert(SFT)
+    flag = TypedFlag("lora-target-modules", (r"v_proj,.*\.\d{1,2}\..*",))
+    overrides = translate_flags(yaml_values.load_yaml(str(RECIPE)), [flag], NodeFacts())
+    jobs = load_recipe(str(RECIPE), overrides, need_inputs=False).jobs
+    [lora] = [job.config["lora"] for job in jobs if job.name == "sft"]
+    assert list(lora["target_modules"]) == ["v_proj", r".*\.\d{1,2}\..*"]
+    assert not lora["layers"]
 
 
 def test_converted_sft_config_uses_the_defaults_of_trl():
@@ -141,7 +152,7 @@ def test_converted_dpo_config_has_no_lora_dropout_and_trl_style_truncation():
         (SFT, "use_dora=true"),
         (SFT, "assistant_only_loss=true"),
         (SFT, "max_length=null"),
-        (SFT, "lora_target_modules=[q_proj, c_attn]"),
+        (SFT, "lora_modules_to_save=[lm_head, score]"),
         ("sft/lora.yaml --trainer grpo --gpus 4", "reward_funcs=[mine]"),
         (DPO, "loss_type=[sigmoid, sft]"),
         (DPO, "lr_scheduler_kwargs.num_cycles=2"),

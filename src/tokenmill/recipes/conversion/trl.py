@@ -287,17 +287,12 @@ def _convert_lora(result: Conversion, trainer: str) -> dict[str, Any]:
     has_dropout = trainer == "sft" or not config.take("disable_dropout", bool, trainer != "grpo")
     if not config.take("use_peft", bool, False):
         return {}
-    layers = ["query", "value"]
     targets = config.take_list("lora_target_modules")
+    selection = {"target_modules": targets} if targets else {"layers": ["query", "value"]}
     if not targets:
         result.notes.append(
             "LoRA adapts the query and value projections, as PEFT does by default for Llama-like models."
         )
-    elif targets == ["all-linear"]:
-        # An empty list of layers selects the default, which is all layers.
-        layers = []
-    else:
-        layers = _translate_module_names(config, "lora_target_modules", TRL_VALUES["lora-target-modules"])
     dropout = config.take("lora_dropout", float, 0.05) if has_dropout else 0.0
     if dropout and trainer == "grpo":
         config.lose("lora_dropout", "tokenmill uses no dropout in reinforcement learning")
@@ -306,7 +301,7 @@ def _convert_lora(result: Conversion, trainer: str) -> dict[str, Any]:
         "rank": config.take_positive("lora_r", 16),
         "alpha": config.take("lora_alpha", float, 32.0),
         "dropout": dropout,
-        "layers": layers,
+        **selection,
         "modules_to_save": _translate_module_names(
             config, "lora_modules_to_save", {"embed_tokens": "embed", "lm_head": "head"}
         ),

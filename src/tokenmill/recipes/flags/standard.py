@@ -129,7 +129,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "max-length": StandardOption(
         "N",
-        "Maximum row length in tokens; longer rows are dropped.",
+        "Drop rows with more tokens. By default, the limit follows the rows.",
         "examples:max_tokens size:seq_len training:seq_len",
         "max-seq-length max-seq-len cutoff-len",
         is_for_all=True,
@@ -224,9 +224,9 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "lora-dropout": StandardOption("SHARE", "Dropout of the adapters' inputs.", "training:lora.dropout"),
     "lora-target-modules": StandardOption(
-        "LAYERS",
-        "Layers that get adapters, such as q_proj,v_proj.",
-        "training:lora.layers",
+        "MODULES",
+        "Modules that get adapters, as in PEFT: q_proj,v_proj, a regular expression or all-linear.",
+        "training:lora.target_modules",
         "target-modules lora-layers",
         is_for_all=True,
     ),

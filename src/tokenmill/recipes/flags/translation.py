@@ -517,6 +517,9 @@ class _Translator:
             )
         if name == "pp-schedule" and overrides[0].value in ("1f1b", "afab"):
             overrides += self._drop_chunks(targets[0])
+        if name == "lora-target-modules":  # the flag also replaces the recipe's own choice of layers
+            written = filter(self.outline.is_written, ((*path[:-1], "layers") for path in targets))
+            overrides += [Override.from_value(".".join(path), []) for path in written]
         if option.implies and flag.read_switch():
             overrides += self.translate(option.implies, TypedFlag(option.implies), jobs)
         return overrides
@@ -634,8 +637,9 @@ def _translate_foreign_values(name: str, flag: TypedFlag) -> TypedFlag:
     if name == "max-grad-norm" and re.fullmatch(r"-?\d+\.?\d*", text) and float(text) <= 0:
         return replace(flag, words=(yaml_values.format_value(NO_CLIPPING, name),))
     if name == "lora-target-modules":
-        items = [translations.get(item, item) for item in flag.read_items()]
-        items = [] if items == ["all-linear"] else items
+        # In a regular expression, the comma of a repetition such as {1,2} separates nothing.
+        parts = (part.strip() for word in flag.read_words() for part in re.split(r",(?!\d*\})", word))
+        items = [part for part in parts if part]
     elif name == "report-to" and flag.words == ("none",):
         items = []
     elif text.lower() in translations:

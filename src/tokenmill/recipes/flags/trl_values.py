@@ -23,15 +23,6 @@ TRL_VALUES: Mapping[str, Mapping[str, str]] = {
         "constant_with_warmup": "constant",
         "inverse_sqrt": "inverse_sqrt",
     },
-    "lora-target-modules": {
-        "q_proj": "query",
-        "k_proj": "key",
-        "v_proj": "value",
-        "o_proj": "output",
-        "gate_proj": "gate",
-        "up_proj": "up",
-        "down_proj": "down",
-    },
     "scale-rewards": {"true": "group", "false": "none"},
 }
 """tokenmill's value for each of TRL's values, by the name of tokenmill's flag."""
