@@ -1,5 +1,6 @@
 """MTP blocks and encoders survive every job that writes a model, and exports declare what they hold."""
 
+import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -39,6 +40,7 @@ from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.files.checkpoint_index import list_steps, read_index
+from tokenmill.storage.model_files import MTP_FILE, choose_weights
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.checkpointing.exporting import export_model
 from tokenmill.training.checkpointing.importing import write_checkpoint
@@ -189,9 +191,31 @@ def test_block_trained_here_survives_later_stages_and_a_second_import(depth, is_
         tmp_path / "out", output_loading_info=True
     )
     assert not info["missing_keys"]
-    assert {int(name.split(".")[2]) for name in info["unexpected_keys"]} == set(sizes.mtp_layers)
+    assert not info["unexpected_keys"]
     assert_same_logits(theirs, with_mtp(open_model(tuned)))
     assert_same_bits(with_mtp(open_model(run_import(tmp_path, "out"))).tensors("model.mtp."), block)
+
+
+@pytest.mark.parametrize("implementation", ["auto", "transformers"])
+def test_block_without_a_published_layout_is_in_a_file_that_the_index_does_not_list(implementation, tmp_path):
+    sizes = replace(preset("test", 320), num_layers=NUM_LAYERS, num_mtp_layers=1, qk_norm="head")
+    export(tmp_path / "trained", jobs.write_model(tmp_path, sizes))
+    block = select_untrained(read_tensors(tmp_path / "trained"))
+    # Release 0.8 wrote the block among the other tensors. An export of such a folder moves it too.
+    shutil.copytree(tmp_path / "trained", tmp_path / "old", ignore=shutil.ignore_patterns("*.safetensors*"))
+    write_folder(tmp_path / "old", read_tensors(tmp_path / "trained"), read_config(tmp_path / "trained"))
+    export(tmp_path / "carried", run_import(tmp_path, "old", implementation=implementation))
+
+    for folder in (tmp_path / "trained", tmp_path / "carried"):
+        listed = json.loads((folder / "model.safetensors.index.json").read_text())["weight_map"]
+        assert set(listed.values()) == {"model.safetensors"}
+        assert not select_untrained(safetensors.torch.load_file(folder / "model.safetensors"))
+        assert_same_bits(safetensors.torch.load_file(folder / MTP_FILE), block)
+        assert model_at(origin_of(folder)).num_mtp_layers == 1
+        # A download from the Hub takes these files.
+        assert MTP_FILE in choose_weights(
+            [path.name for path in folder.iterdir()], {"model.safetensors.index.json": listed}.get
+        )
 
 
 def test_hidden_block_is_carried_as_its_master_weights(tmp_path):

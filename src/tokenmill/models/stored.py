@@ -33,7 +33,7 @@ from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, NEW_TOKENS_KEY, read_index, state_of
 from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.storage.git_lfs import refuse_pointer_file
-from tokenmill.storage.model_files import LAYOUTS, choose_weights, read_weight_map
+from tokenmill.storage.model_files import LAYOUTS, MTP_FILE, choose_weights, read_weight_map
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -360,15 +360,21 @@ def _count_mtp_blocks(model: StoredModel) -> int:
 def _read_tensor_names(model: StoredModel) -> list[str]:
     """Return the names of the tensors in a folder's safetensors files, without reading any weights."""
     index_url, single_url = map(model.files.get, LAYOUTS[0])
+    names = _read_header_names(model.files[MTP_FILE]) if MTP_FILE in model.files else []
     if index_url:
-        return list(read_weight_map(storage.read_json(index_url), index_url))
-    if not single_url:
-        return []
+        names += read_weight_map(storage.read_json(index_url), index_url)
+    elif single_url:
+        names += _read_header_names(single_url)
+    return names
+
+
+def _read_header_names(url: str) -> list[str]:
+    """Return the keys in the header of a safetensors file."""
     # The file starts with the length of its JSON header, in 8 bytes.
-    header_bytes = int.from_bytes(storage.read_range(single_url, 0, 8).data, "little")
+    header_bytes = int.from_bytes(storage.read_range(url, 0, 8).data, "little")
     if header_bytes > _MAX_HEADER_BYTES:
         return []
-    return list(json.loads(storage.read_range(single_url, 8, header_bytes).data))
+    return list(json.loads(storage.read_range(url, 8, header_bytes).data))
 
 
 def _read_common_keys(content: Mapping[str, Any]) -> ModelSummary:

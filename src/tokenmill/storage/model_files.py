@@ -17,6 +17,11 @@ LAYOUTS = (
     ("pytorch_model.bin.index.json", "pytorch_model.bin"),
 )
 """The names of the index file and of the single weights file of each format, in order of preference."""
+MTP_FILE = "mtp_layers.safetensors"
+"""The file of an export with layers for multi-token prediction that other programs would refuse.
+
+The index does not list it, so only tokenmill reads it.
+"""
 _METADATA_SUFFIXES = (".json", ".model", ".jinja", ".txt", "README.md")
 _GGUF_SPLIT_SUFFIX = re.compile(r"-\d{5}-of-\d{5}(?=\.gguf$)")
 
@@ -66,11 +71,12 @@ def choose_weights(names: Collection[str], read_index: Callable[[str], Mapping[s
     >>> choose_weights(["consolidated.safetensors", "model.safetensors", "pytorch_model.bin"], dict)
     ['model.safetensors']
     """
+    unlisted = [MTP_FILE] if MTP_FILE in names else []
     for index, single in LAYOUTS:
         if index in names:
-            return sorted(set(read_index(index).values()))
+            return sorted({*read_index(index).values(), *unlisted})
         if single in names:
-            return [single]
+            return [single, *unlisted]
     # Without a standard layout, the folder holds an adapter, a checkpoint or GGUF files.
     for suffix in WEIGHT_SUFFIXES:
         if found := sorted(name for name in names if name.endswith(suffix)):

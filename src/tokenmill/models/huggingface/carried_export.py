@@ -13,6 +13,7 @@ A model with encoders is exported as the published multimodal class, with that c
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -48,6 +49,17 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.published_files import ExportedTensors
 
 _DTYPE_KEYS = ("dtype", "torch_dtype")
+
+
+@dataclass(frozen=True)
+class TensorSet:
+    """Tensors of an export that must go into the same file."""
+
+    num_values: int
+    make: Callable[[], Mapping[str, Tensor]]
+    """Computes the tensors, and returns them by name."""
+    mtp_name: str = ""
+    """The name of the tensor if it belongs to an MTP block, and otherwise empty."""
 
 
 class PublishedWeights:
@@ -150,10 +162,8 @@ class CarriedExport:
             return f"language_model.{name}"
         return prefix + name.removeprefix("model.") if name.startswith("model.") else name
 
-    def list_tensor_sets(
-        self, read: Callable[[str], Tensor], dtype: torch.dtype
-    ) -> Iterator[tuple[int, Callable[[], Mapping[str, Tensor]]]]:
-        """Yield the number of values of each set of tensors, and a function that computes the set.
+    def list_tensor_sets(self, read: Callable[[str], Tensor], dtype: torch.dtype) -> Iterator[TensorSet]:
+        """Yield the sets of carried tensors, without computing the tensors yet.
 
         Args:
             read: returns a parameter of the model by name.
@@ -167,9 +177,10 @@ class CarriedExport:
             # Some quantized formats store no tensor under the weight's own name.
             is_stored = stored_name in stored_names
             shape = self._checkpoint.shape(stored_name) if is_stored else self._weights.read(name).shape
-            yield math.prod(shape), functools.partial(self._convert, name, read, dtype)
+            convert = functools.partial(self._convert, name, read, dtype)
+            yield TensorSet(math.prod(shape), convert, mtp_name=name if name in self._depths else "")
 
-    def _list_unused(self) -> Iterator[tuple[int, Callable[[], Mapping[str, Tensor]]]]:
+    def _list_unused(self) -> Iterator[TensorSet]:
         """Yield the sets of tensors of the encoders in a model that transformers runs."""
         checkpoint = self._checkpoint
         stored_names = set(checkpoint.names)
@@ -181,7 +192,7 @@ class CarriedExport:
                 convert = functools.partial(
                     exported.convert, names, lambda name: checkpoint.dtype(UNUSED_PREFIX + name)
                 )
-                yield exported.count_values(names), convert
+                yield TensorSet(exported.count_values(names), convert)
 
     def _convert(self, name: str, read: Callable[[str], Tensor], dtype: torch.dtype) -> dict[str, Tensor]:
         """Return the published tensor ``name`` as it is exported, under its exported name."""

@@ -26,11 +26,16 @@ from tokenmill import storage
 from tokenmill.errors import FormatError
 from tokenmill.models.carried import Carried
 from tokenmill.models.huggingface import tensor_names
-from tokenmill.models.huggingface.carried_export import CarriedExport
+from tokenmill.models.huggingface.carried_export import CarriedExport, TensorSet
 from tokenmill.models.huggingface.dequantise import DequantisedWeights
 from tokenmill.models.huggingface.families import family_of, read_config, tensor_table, write_config
 from tokenmill.models.huggingface.family_table import FAMILIES
-from tokenmill.models.huggingface.mtp_layouts import export_table, find_depths
+from tokenmill.models.huggingface.mtp_layouts import (
+    count_declared_blocks,
+    export_table,
+    find_depths,
+    is_unlisted,
+)
 from tokenmill.models.huggingface.quantise import QuantisedFormat, check_packable, is_packed
 from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.huggingface.variants import (
@@ -39,6 +44,7 @@ from tokenmill.models.huggingface.variants import (
     TextModelWeights,
     UnstackedExperts,
     as_transformers,
+    decoder_config,
     find_encoder,
     has_encoders,
     has_text_part,
@@ -59,6 +65,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.published_files import ExportedTensors, code_files, list_unloaded, read_tensors
 from tokenmill.models.whole.tensors import list_paths
 from tokenmill.run_folder.files.checkpoint_index import State
+from tokenmill.storage.model_files import MTP_FILE
 
 _log = logging.getLogger("tokenmill.models")
 
@@ -71,8 +78,6 @@ _EMBEDDING = "embed_tokens.weight"
 """Name of the token embedding within the decoder of a multimodal model."""
 _INV_FREQ = "rotary_emb.inv_freq"
 """Suffix of the RoPE frequencies in old files. They are ignored, since the config determines them."""
-_Maker = Callable[[], Mapping[str, Tensor]]
-"""A function that computes some tensors of an export, and returns them by name."""
 _DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
 
 
@@ -120,7 +125,7 @@ class HfModel:
     @functools.cached_property
     def files(self) -> WeightFiles:
         """The folder's weight files."""
-        return WeightFiles(self.folder_url)
+        return WeightFiles(self.folder_url, declares_mtp=count_declared_blocks(self._content) > 0)
 
     def find_carried(self) -> tuple[Carried, list[str]]:
         """Return the record and the stored names of the tensors that an import carries."""
@@ -482,19 +487,35 @@ def hf_files(
     if carried is not None:
         content = carried.describe(content)
         tensor_sets += carried.list_tensor_sets(read, dtype)
-    groups = _file_groups(tensor_sets, dtype.itemsize, file_bytes)
+    family = FAMILIES.get(decoder_config(content, where=CONFIG_NAME).get("model_type", ""))
+    listed = [tensor_set for tensor_set in tensor_sets if not is_unlisted(tensor_set.mtp_name, family)]
+    unlisted = [tensor_set for tensor_set in tensor_sets if is_unlisted(tensor_set.mtp_name, family)]
+    yield from _weight_files(_file_groups(listed, dtype.itemsize, file_bytes), unlisted)
+    yield CONFIG_NAME, _dump(content)
+
+
+def _weight_files(
+    groups: Sequence[Sequence[TensorSet]], unlisted: Sequence[TensorSet]
+) -> Iterator[tuple[str, bytes]]:
+    """Yield a file for each group of tensors, one for the unlisted MTP tensors, and then the index."""
     weight_map: dict[str, str] = {}
     total_bytes = 0
-    for number, makers in enumerate(groups, start=1):
+    for number, group in enumerate(groups, start=1):
         file = ONE_FILE if len(groups) == 1 else f"model-{number:05d}-of-{len(groups):05d}.safetensors"
-        tensors = {name: value for make in makers for name, value in make().items()}
+        tensors = _make_tensors(group)
         total_bytes += sum(value.nbytes for value in tensors.values())
         weight_map |= dict.fromkeys(tensors, file)
         yield file, safetensors.torch.save(tensors, metadata={"format": "pt"})
-    if len(groups) > 1:
+    if unlisted:
+        tensors = _make_tensors(unlisted)
+        yield MTP_FILE, safetensors.torch.save(tensors, metadata={"format": "pt"})
+    if len(groups) > 1 or unlisted:  # without an index, vLLM reads every safetensors file of the folder
         index = {"metadata": {"total_size": total_bytes}, "weight_map": dict(sorted(weight_map.items()))}
         yield INDEX_NAME, _dump(index)
-    yield CONFIG_NAME, _dump(content)
+
+
+def _make_tensors(tensor_sets: Iterable[TensorSet]) -> dict[str, Tensor]:
+    return {name: value for tensor_set in tensor_sets for name, value in tensor_set.make().items()}
 
 
 def fold_mup_factors(config: TransformerConfig, read: Callable[[str], Tensor]) -> Callable[[str], Tensor]:
@@ -526,11 +547,10 @@ def _list_tensor_sets(
     dtype: torch.dtype,
     packing: QuantisedFormat | None,
     rename: Callable[[str], str],
-) -> Iterator[tuple[int, _Maker]]:
+) -> Iterator[TensorSet]:
     """Yield each set of tensors that must go into the same file, without computing the tensors yet.
 
-    An item is the number of values in the set, and a function that computes its tensors. ``rename`` gives a
-    tensor's exported name, from its name in the model's family.
+    ``rename`` gives a tensor's exported name, from its name in the model's family.
     """
     float32_names = exact_names_of(config)
     if config.transformers is not None:
@@ -539,7 +559,7 @@ def _list_tensor_sets(
             convert = functools.partial(
                 exported.convert, names, lambda name: torch.float32 if name in float32_names else dtype
             )
-            yield exported.count_values(names), convert
+            yield TensorSet(exported.count_values(names), convert)
         return
 
     def make(name: str, parts: tuple[TensorPart, ...]) -> Mapping[str, Tensor]:
@@ -556,24 +576,25 @@ def _list_tensor_sets(
         return {name: value.clone() for name, value in make(name, parts).items()}
 
     for name, parts in tensor_table(config).items():
-        yield _num_values(parts, shapes), functools.partial(make, rename(name), parts)
+        yield TensorSet(_num_values(parts, shapes), functools.partial(make, rename(name), parts))
     for name, parts in export_table(config, FAMILIES[family_of(config)]).items():
-        yield _num_values(parts, shapes), functools.partial(make_mtp, rename(name), parts)
+        make_tensor = functools.partial(make_mtp, rename(name), parts)
+        yield TensorSet(_num_values(parts, shapes), make_tensor, mtp_name=name)
 
 
-def _file_groups(tensor_sets: Iterable[tuple[int, _Maker]], itemsize: int, limit: int) -> list[list[_Maker]]:
+def _file_groups(tensor_sets: Iterable[TensorSet], itemsize: int, limit: int) -> list[list[TensorSet]]:
     """Group consecutive sets of tensors into files of at most ``limit`` bytes.
 
     A set that is larger than the limit gets its own file.
     """
-    groups: list[list[_Maker]] = [[]]
+    groups: list[list[TensorSet]] = [[]]
     group_bytes = 0
-    for num_values, make in tensor_sets:
-        size = num_values * itemsize
+    for tensor_set in tensor_sets:
+        size = tensor_set.num_values * itemsize
         if groups[-1] and group_bytes + size > limit:
             groups.append([])
             group_bytes = 0
-        groups[-1].append(make)
+        groups[-1].append(tensor_set)
         group_bytes += size
     return groups
 

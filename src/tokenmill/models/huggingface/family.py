@@ -176,7 +176,7 @@ class Family:
     has_root_factors: bool = False
     """Whether the embedding is scaled by √hidden_size, and the scores by 1 / √query_pre_attn_scalar."""
     has_mtp_copies: bool = False
-    """Whether each MTP block holds copies of the embedding and of the output layer."""
+    """Whether MTP blocks are published as further blocks, with copies of the embedding and output layer."""
     experts: ExpertNames | None = None
 
     @property

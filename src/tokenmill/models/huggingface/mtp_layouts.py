@@ -10,8 +10,8 @@ Published models use two layouts. L is the number of the decoder's blocks, and K
     mtp.K.norm           model.layers.L+K.shared_head.norm     mtp.norm
     (the number)         num_nextn_predict_layers              mtp_num_hidden_layers
 
-The first layout may also hold copies of the embedding and of the output layer. This module does not import
-torch.
+The first layout may also hold copies of the embedding and of the output layer. A family without a published
+layout uses its names too, but in a separate file (see ``is_unlisted``). This module does not import torch.
 """
 
 import re
@@ -101,6 +101,15 @@ def choose_layout(config: TransformerConfig, family: Family) -> MtpLayout:
     Qwen3.5's layout has one projection for all depths, so it cannot hold several depths that were trained.
     """
     return QWEN_LAYOUT if family.has_delta_net and config.num_mtp_layers == 1 else DEEPSEEK_LAYOUT
+
+
+def is_unlisted(name: str, family: Family | None) -> bool:
+    """Return whether an export writes an MTP tensor to a file that its index does not list.
+
+    vLLM refuses a further block after the decoder's last one, unless the family is published with such
+    blocks. ``family`` is None for a model that only transformers knows, whose tensors stay as published.
+    """
+    return family is not None and not family.has_mtp_copies and _BLOCK.match(name) is not None
 
 
 def export_table(config: TransformerConfig, family: Family) -> dict[str, tuple[TensorPart, ...]]:

@@ -22,7 +22,7 @@ from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.references.model_names import download_hub_file
 from tokenmill.storage.git_lfs import refuse_pointer_file
-from tokenmill.storage.model_files import LAYOUTS, read_weight_map
+from tokenmill.storage.model_files import LAYOUTS, MTP_FILE, read_weight_map
 
 _FETCH_AGAIN = (
     "copy the file again, or if its download was interrupted: hf download OWNER/NAME --force-download"
@@ -65,12 +65,14 @@ class RenamedWeights:
 class WeightFiles:
     """The tensors in the weight files of a Hugging Face folder, listed in ``names``.
 
+    ``declares_mtp`` says that the folder's config declares MTP blocks, which may be in a file of their own.
+
     Raises:
         InputError: the folder has no weight files.
         FormatError: a file is damaged.
     """
 
-    def __init__(self, folder_url: str) -> None:
+    def __init__(self, folder_url: str, *, declares_mtp: bool = False) -> None:
         self._folder = folder_url
         self._copies = LocalCopies()
         # The URL and the tensors of the most recently loaded ``*.bin`` file.
@@ -80,6 +82,9 @@ class WeightFiles:
         self._mapped_bytes: dict[str, int] = {}  # the size of each tensor that was read through that mapping
         self._recent: deque[tuple[str, weakref.ref[Tensor]]] = deque(maxlen=_NUM_RECENT)
         self._files = self._find_files()
+        mtp_url = storage.join(folder_url, MTP_FILE)
+        if declares_mtp and storage.exists(mtp_url):
+            self._files |= {name: mtp_url for name in self._names_in(mtp_url) if name not in self._files}
         self.names = list(self._files)
         self.urls = sorted(set(self._files.values()))
 
