@@ -33,6 +33,7 @@ from tokenmill.alignment.configs import OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import SPLITS, Answer, Example, Kind, open_output
 from tokenmill.alignment.method import Method
 from tokenmill.alignment.planning.fit import choose, setup_of
+from tokenmill.alignment.preparing.lengths import USUAL_TOKENS
 from tokenmill.alignment.reinforcement.sampling import SampleRequest
 from tokenmill.alignment.result import TunedWeights
 from tokenmill.alignment.saver import Saver
@@ -146,7 +147,9 @@ def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Sessio
 
     def hand_over(_: object, method: Method, *__: object) -> None:
         updater = method.updaters[0]
-        collections.deque(TunedWeights(updater.model, updater.held()).merged(), maxlen=0)
+        tuned = TunedWeights(updater.model, updater.held())
+        if updater.model.role.lora is None:
+            collections.deque(tuned.complete(), maxlen=0)
 
     def keep(*arguments: Any, **named: Any) -> session.Session:
         sessions.append(make_session(*arguments, **named))
@@ -158,6 +161,7 @@ def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Sessio
     with (
         mock.patch.object(tensor_files, "open_pieces", opened),
         mock.patch.object(loop, "_hand_over", hand_over),
+        mock.patch.object(loop, "keep_base", return_value=""),  # the checkpoint has no files
         mock.patch.object(Saver, "save"),  # it would wait for the shards of the other ranks
         mock.patch.multiple(session, connect=connect, Session=keep),
         mock.patch.object(SampleRequest, "of", lambda *each: replace(make_request(*each), stop_ids=())),
@@ -198,6 +202,9 @@ def run_steps(
     job = prepare = by_name[name]
     while "max_tokens" not in prepare.config:
         prepare = by_name[prepare.inputs["examples"].partition(".")[0]]
+    max_tokens = prepare.config["max_tokens"]
+    if max_tokens == "auto":  # the plan has found no long row
+        max_tokens = USUAL_TOKENS[prepare.config["kind"]]
     tokenizer = jobs.write_model(Path.cwd())["tokenizer"]
     inputs = {key: jobs.write_rows(Path(f"{key}.jsonl").absolute(), [{}]) for key in job.inputs}
     inputs |= {
@@ -205,7 +212,7 @@ def run_steps(
     }
     inputs |= {
         "tokenizer": tokenizer,
-        "examples": _write_examples(job, prepare.config["max_tokens"], tokenizer),
+        "examples": _write_examples(job, max_tokens, tokenizer),
     }
     size = job.resources.tasks if job.layout == "gang" else 1
     fullest = max(planned["memory"].values(), key=lambda parts: sum(parts.values()))["pp_rank"]
@@ -270,8 +277,6 @@ def experts_in_40_gb() -> Rows:
     with (
         capped_allocator(torch.device("cuda", 0), share),
         mock.patch.object(job_start, "describe_gpu", return_value=gpu),
-        # Adding the adapters to 29 B weights takes minutes of the host, and no memory of the GPU.
-        mock.patch.object(TunedWeights, "_restore_frozen", lambda _, __, box, ___: box.values),
     ):
         yield from run_steps(*load("sft", overrides), "sft", hardware=gpu.name)
 

@@ -16,6 +16,7 @@ package. The modules are:
 * ``result``: collects the master weights. ``new_tokens``: adapters of a model with added tokens.
 * ``heldout``: chooses the held-out rows. ``verdict``: says whether training has helped on them.
 * ``stages``: a model's fine-tuning history. ``adapter_base``: the weights that an adapter belongs to.
+* ``adapted_models``: stores a LoRA model as its adapters. ``adapter_stages``: one adapter for several stages.
 * ``adapter_models``: uses an adapter as a model. ``adapter_embeddings``: its changes to embeddings.
 * ``planning``: predicts a job's memory and chooses options with which the job fits its GPUs.
 

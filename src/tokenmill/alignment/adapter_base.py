@@ -101,7 +101,7 @@ def check_base(adapter: Tuning, source: Checkpoint, *, job: str, allows_other: b
     Raises:
         IdentityError: the weights differ, and ``allows_other`` is false.
     """
-    trained_on = adapter.before_last_stage().describe()
+    trained_on = adapter.before_adapter().describe()
     given = Tuning.from_extra(source.state.extra).describe() or source.url.rpartition("/")[0]
     if adapter.trained_on is None:
         named = f"It names {trained_on} as its base model" if trained_on else "It names no base model"

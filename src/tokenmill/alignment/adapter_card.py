@@ -86,9 +86,9 @@ model = {loader}.from_pretrained({arguments})
     history = Tuning.from_record(tuning, where)
     summary = f"A LoRA adapter for {subject}."
     metadata: dict[str, Any] = {"library_name": "peft", "tags": ["lora"]}
-    if len(history.stages) > 1 or history.merge_of:
-        base_description = escape_markdown(history.without_private().before_last_stage().describe())
-        summary += f" That is {base_description}: the adapter holds only the last stage."
+    if history.before_adapter().stages or history.merge_of:
+        base_description = escape_markdown(history.without_private().before_adapter().describe())
+        summary += f" That is {base_description}, which the adapter does not include."
         metadata["base_model"] = None  # or the Hub would offer it as an adapter of the published model
     else:
         history = replace(history, base_name=name, base_revision=str(revision or ""))

@@ -1,8 +1,8 @@
 """Use a LoRA adapter as a model, by merging it into the base model that its config names.
 
-A recipe imports the merged model as a checkpoint (``run_import``). A command merges each matrix while loading
-it (``load_adapter``). It keeps no merged copy, which would become stale if the adapter or its base were
-edited.
+A recipe imports the adapter and its base as an adapted checkpoint (``run_import``). A command merges each
+matrix while loading it (``load_adapter``). It keeps no merged copy, which would become stale if the adapter
+or its base were edited.
 """
 
 import contextlib
@@ -10,7 +10,11 @@ import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+import torch
+
 from tokenmill import storage
+from tokenmill.alignment.adapted_models import keep_base, write_adapted
+from tokenmill.alignment.adapter_stages import shares_gate_factor
 from tokenmill.alignment.adapters import AdapterMergeConfig, MergedModel, find_files, merge_adapter
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.errors import IdentityError
@@ -21,9 +25,11 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import LoadedModel, load_tensors
 from tokenmill.inference.resolving import ResolvedModel, resolve_model, tokenizer_of
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.adapted import BaseWeights
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.stored import find_model
-from tokenmill.parallel.collectives import World
+from tokenmill.parallel.collectives import World, alone
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -32,7 +38,9 @@ from tokenmill.storage.temporary import temporary_folder
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.importing import import_model, publish_weights, write_checkpoint
+from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.pretrained_config import ModelImportConfig, files_of
+from tokenmill.training.checkpointing.saving import adopt_checkpoint
 
 _FOR_TEXT = AdapterMergeConfig(nf4=None, text_only=True)
 """The options of a merge whose result tokenmill runs, which never uses an encoder."""
@@ -44,10 +52,10 @@ _log = logging.getLogger("tokenmill.alignment")
 @role("import", model_from="model", tokenizer_from="model")
 @ports(lambda _: Ports(needs=("model", "adapter"), takes=("tokenizer",), gives=("checkpoint", "tokenizer")))
 def run_import(config: ModelImportConfig, task: Task) -> None:
-    """Import a model with an adapter merged into it. The weights are always in float32."""
+    """Import a model with an adapter on it. The weights are always read in float32."""
     refuse_replaced_models(task)
     given_tokenizer = load_tokenizer(task.inputs("tokenizer")) if task.inputs("tokenizer") else None
-    folder = storage.join(task.progress_url, "base")
+    folder = storage.join(task.progress_url, "source")
     with _merge(
         task.inputs("model"),
         task.inputs("adapter"),
@@ -56,17 +64,44 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
         config.implementation,
         _WHOLE if _is_handed_on(task) else _FOR_TEXT,
     ) as merged:
-        publish_weights(
-            task,
-            merged.weights,
-            merged.state,
-            shard_bytes=config.shard_bytes,
-            is_compact=True,
-            carried_from=merged.base,
-        )
+        if shares_gate_factor(merged.factors):
+            _publish_adapted(task, merged)
+        else:  # an adapted checkpoint has one factor A for the gate and up matrices of an expert
+            publish_weights(
+                task,
+                merged.weights,
+                merged.state,
+                shard_bytes=config.shard_bytes,
+                is_compact=True,
+                carried_from=merged.base,
+            )
     write_tokenizer(task, merged.tokenizer)
     task.report.warn(f"Warnings of {task.job.name}", *merged.warnings)  # `_merge` has logged them
     tensor_files.remove(folder)
+
+
+def _publish_adapted(task: Task, merged: MergedModel) -> None:
+    """Write the job's output ``checkpoint`` as the adapter's weights and a reference to the base."""
+    source = merged.base
+    trained = dict(merged.saved)
+    for name, (factor_b, factor_a) in merged.factors.items():
+        module = name.removesuffix(".weight")
+        trained |= {f"{module}.lora_b": factor_b, f"{module}.lora_a": factor_a}
+    nf4_dtypes = {f"model.{name}": dtype for name, dtype in merged.rounded.items()}
+    # QLoRA quantized the weights that the model was loaded with, which are not the master weights.
+    names = [name for name in source.names if name.startswith("model.")]
+    base = BaseWeights(
+        source=source,
+        folder=keep_base(task, source),
+        run_url=task.run_url,
+        names={name: name if name in nf4_dtypes else exact_name(source, name) for name in names},
+        scale=1.0,
+        nf4_dtypes=nf4_dtypes,
+    )
+    folder = storage.join(task.progress_url, "imported")
+    boxes = {name: Box.whole(values) for name, values in trained.items()}
+    write_adapted(boxes, folder, merged.state, base, alone(torch.device("cpu")))
+    adopt_checkpoint(task, folder, "checkpoint")
 
 
 def _is_handed_on(task: Task) -> bool:

@@ -672,7 +672,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     adopt_checkpoint(task, folder, "checkpoint")
     write_tokenizer(task, merged.tokenizer)
     tensor_files.remove(grown_folder)
-    task.counters.add("merged_matrices", merged.num_matrices)
+    task.counters.add("merged_matrices", len(merged.factors))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -685,7 +685,12 @@ class MergedModel:
     base: Checkpoint
     """The base model, whose carried tensors belong to the merged model too."""
     tokenizer: Tokenizer
-    num_matrices: int
+    factors: Factors
+    """The scaled factors that ``weights`` adds to the base's matrices."""
+    rounded: Mapping[str, torch.dtype]
+    """The matrices that are first rounded to NF4, with the dtype to which they are dequantized."""
+    saved: Mapping[str, Tensor]
+    """The tensors that replace those of the base."""
     warnings: Sequence[str]
 
 
@@ -760,7 +765,9 @@ def merge_adapter(
         state=replace(source.state, model=model, extra=extra),
         base=source,
         tokenizer=chosen,
-        num_matrices=len(factors),
+        factors=factors,
+        rounded=rounded,
+        saved=saved,
         warnings=[*plan.warnings, *encoder_warnings, *warnings],
     )
 

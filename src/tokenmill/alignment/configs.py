@@ -69,7 +69,7 @@ class LoraConfig:
     ``target_modules`` leaves them out.
     """
     merge: bool = measurement(True)
-    """Also write a checkpoint with the adapters merged into the weights."""
+    """Also give the output ``checkpoint``: the adapters, which are merged with their base when read."""
     modules_to_save: tuple[Literal["embed", "head"], ...] = added(())
     """Also train the embedding or the output layer in full.
 
@@ -283,8 +283,8 @@ class TuningConfig(ModelOptions, LoopOptions):
     keep_checkpoints_every_steps: int = added(0)
     """Keep the model at every multiple of this many steps, and at the last step. 0: keep none.
 
-    These models form the ``checkpoints`` output. Like the result, they are complete models with adapters
-    merged and without optimizer state.
+    These models form the ``checkpoints`` output. Like the result, they have no optimizer state, and with
+    LoRA they store only the adapters.
     """
     slow_step_factor: float = added(20.0)
     """A phase of a step, an evaluation or a save counts as hung after this multiple of its median time.

@@ -17,6 +17,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.alignment import adapters
+from tokenmill.alignment.adapted_models import keep_base, write_adapted
 from tokenmill.alignment.adapter_base import take_fingerprint
 from tokenmill.alignment.configs import MIN_STEPS, TuningConfig
 from tokenmill.alignment.method import Method
@@ -76,6 +77,9 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
     # Unlike an option of the config, hang_seconds can be raised without restarting the job from scratch.
     least_seconds = max(config.slow_step_seconds, task.job.resources.hang_seconds)
     task.pace.expect(factor=config.slow_step_factor, least_seconds=least_seconds)
+    if model.role.lora:  # now, since the base may be overwritten while the job trains
+        with task.doing("base", "the copy of the base model"):
+            session.on_first(lambda: keep_base(task, model.source))
     saver = Saver(config, session, method, add_history(_describe_start(method), model.source.state))
     monitor = Monitor(config, session, method.num_steps, saver.progress.metrics, saver.watch.status)
     try:
@@ -87,7 +91,6 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
         with method.updaters[0].evaluating():
             step, tuning = _conclude(session, method, saver, last_step)
             task.report_phase("writing the trained model")
-            # Merged weights may be a thousand times the size of a checkpoint of adapters.
             with task.doing("result", "the result"), saver.watch.status.timing("checkpoints"):
                 _hand_over(session, method, step, tuning)
         # Publish the models that were kept along the way, and the reports and metrics.
@@ -162,10 +165,7 @@ def _save(
 
 
 def _keep_model(session: Session, method: Method, step: int, saver: Saver) -> None:
-    """Write the complete model for the ``checkpoints`` output.
-
-    A checkpoint for resuming would not do, since it has only the trained weights.
-    """
+    """Write the model of this step, without the optimizer's state, for the ``checkpoints`` output."""
     task = session.task
     updater = method.updaters[0]
     folder = step_folder(storage.join(task.progress_url, KEPT_FOLDER), step)
@@ -290,11 +290,11 @@ def write_model(
     tuned: TunedWeights | None = None,
     tuning: dict[str, Any] | None = None,
 ) -> None:
-    """Write the weights, with adapters merged, as a checkpoint that any job can read.
+    """Write the model as a checkpoint that any job can read.
 
-    With ``is_result``, adapters are merged in at least float32, and the checkpoint records how far training
-    moved the weights. If ``tuned`` is given, its master weights are written. ``tuning`` describes the
-    training run, for model cards.
+    If ``tuned`` is given or ``is_result`` is true, the master weights are written, a LoRA model is stored as
+    its adapters, and the checkpoint records how far training moved the weights. Otherwise, the adapters are
+    merged. ``tuning`` describes the training run, for model cards.
     """
     options: dict[str, Any] = {"dtype": session.options.dtype}
     if model.state.context_len:
@@ -306,18 +306,24 @@ def write_model(
         extra[TUNING_KEY] = tuning
     if is_result and tuned is None:
         tuned = TunedWeights(model, local_parameters(model))
+    if tuned is not None and model.role.head == "tokens":
+        extra[CHANGE_KEY] = math.sqrt(sum(gather_objects(tuned.squared_change(), model.layout.everyone)))
+    state = replace(model.state, step=step, extra=extra)
+    if tuned is not None and model.role.lora is not None:
+        base_folder = session.on_first(lambda: keep_base(session.task, model.source))
+        base = tuned.describe_base(base_folder, session.task.run_url)
+        boxes = tuned.learned | dict(tuned.buffers())
+        write_adapted(boxes, folder, state, base, model.layout.everyone, session.tokenizer_files)
+        return
     if tuned is None:
         weights = owned((weight for chunk in model.chunks for weight in merged_weights(chunk)), model.layout)
     else:
-        weights = tuned.merged()
-        if model.role.head == "tokens":
-            extra[CHANGE_KEY] = math.sqrt(sum(gather_objects(tuned.squared_change(), model.layout.everyone)))
+        weights = tuned.complete()
     # Leave the tokenizer out of the policies written at every step, since the samplers' job has it.
     files = session.tokenizer_files if tuned else {}
     # Such a policy needs no carried tensors, unless vLLM is to load it as a class that has encoders.
     needs_carried = tuned is not None or omits_unused(model.state.model)
     carried_from = model.source if needs_carried and model.role.head == "tokens" else None
-    state = replace(model.state, step=step, extra=extra)
     write_weights(weights, folder, state, model.layout.everyone, files, carried_from)
 
 
@@ -330,21 +336,19 @@ def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, An
     is_policy = model.role.head == "tokens"
     tuned = TunedWeights(model, updater.held())
     tuning = add_history(tuning, model.source.state)
+    folder = storage.join(task.progress_url, RESULT_FOLDER)
+    write_model(session, model, folder, step, is_result=True, tuned=tuned, tuning=tuning)
+    if task.rank:
+        return
     if lora is None or lora.merge or not is_policy:
-        folder = storage.join(task.progress_url, RESULT_FOLDER)
-        write_model(session, model, folder, step, is_result=True, tuned=tuned, tuning=tuning)
-        if task.rank == 0:
-            adopt_checkpoint(task, folder, "checkpoint" if is_policy else "reward_model")
+        adopt_checkpoint(task, folder, "checkpoint" if is_policy else "reward_model")
     if lora is not None and is_policy:
-        # Gather the factors of all ranks in a temporary checkpoint, from which rank 0 builds the adapter.
-        folder = storage.join(task.progress_url, "factors")
-        write_weights(tuned.learned.items(), folder, model.state, model.layout.everyone)
-        if task.rank == 0:
-            factors = tensor_files.open_folder(folder).tensors()
-            is_multimodal = is_multimodal_decoder(model.state)
-            adapters.write_adapter(
-                task, model.config, factors, lora, is_multimodal=is_multimodal, base=model.source
-            )
-            if record := _describe_adapter(session, method, tuning):
-                adapters.write_tuning(task, record)
+        trained = tensor_files.open_folder(folder).read_trained()
+        is_multimodal = is_multimodal_decoder(model.state)
+        adapters.write_adapter(
+            task, model.config, trained, lora, is_multimodal=is_multimodal, base=model.source
+        )
+        if record := _describe_adapter(session, method, tuning):
+            adapters.write_tuning(task, record)
+        if not lora.merge:
             tensor_files.remove(folder)

@@ -6,7 +6,8 @@ from::
 
     trained parameters       their master weights; each rank writes the rows that it holds
     frozen parameters        the checkpoint that training started from
-    matrices with adapters   that checkpoint, plus the product of the LoRA factors' master weights
+
+A LoRA model stores only its trained parameters, and refers to that checkpoint (see ``adapted_models``).
 
 No rank gathers master weights, except those of the LoRA factors. A *box* is the rectangular part of a
 tensor that one rank writes.
@@ -21,14 +22,15 @@ from torch import Tensor
 from tokenmill.alignment.lora import FrozenMatrix
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import owned
+from tokenmill.models.checkpoint.adapted import BaseWeights
 from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.lora_factors import find_factor_names
 from tokenmill.models.parameters import placements
 from tokenmill.models.transformer import Transformer
-from tokenmill.parallel.collectives import Group, all_reduce
+from tokenmill.parallel.collectives import Group, all_reduce, gather_objects
 from tokenmill.parallel.layout import Placement
 from tokenmill.parallel.sharded_weights import gathered_in_turn
-from tokenmill.training.checkpointing.masters import MASTER_PREFIX, read_exact
+from tokenmill.training.checkpointing.masters import MASTER_PREFIX, exact_name, read_exact
 from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, local_buffers, tensors_to_write
 
 
@@ -47,7 +49,7 @@ def local_parameters(model: ExampleModel) -> list[LocalTensor]:
 class TunedWeights:
     """This rank's part of the final weights of a fine-tuning run.
 
-    The constructor and iterating over ``merged`` are collectives, so all ranks must do both.
+    The constructor, ``describe_base`` and iterating over ``complete`` are collectives.
 
     Args:
         model: the trained model.
@@ -65,16 +67,55 @@ class TunedWeights:
             name: factor for chunk in model.chunks for name, factor in self._gather_factors(chunk)
         }
 
-    def merged(self) -> Iterator[tuple[str, Box]]:
-        """Yield the boxes that this rank writes of the complete model, with the adapters merged."""
-        yield from ((name, box) for name, box in self.learned.items() if name not in self._factors)
+    def complete(self) -> Iterator[tuple[str, Box]]:
+        """Yield the boxes that this rank writes of a model without adapters."""
+        yield from self.learned.items()
         for chunk in self._model.chunks:
-            layers = {layer.matrix_name: layer for layer in _frozen_layers(chunk)}
+            quantized = {layer.matrix_name for layer in _frozen_layers(chunk) if layer.is_nf4}
             for name, box in owned(_frozen_weights(chunk), chunk.layout):
-                yield name, replace(box, values=self._restore_frozen(name, box, layers.get(name)))
+                # The trained weights have learned to correct a quantized matrix, so keep its values.
+                is_rounded = box.values.dtype == torch.bfloat16 and name not in quantized
+                yield name, replace(box, values=self._read_source(name, box)) if is_rounded else box
+        yield from self.buffers()
+
+    def buffers(self) -> Iterator[tuple[str, Box]]:
+        """Yield the boxes that this rank writes of the model's buffers."""
+        for chunk in self._model.chunks:
             buffers = tensors_to_write(local_buffers([chunk], chunk.layout))
             for name, box in boxes_of(buffers, copy=False).items():
                 yield name.removeprefix("model."), box
+
+    def describe_base(self, folder: str, run_url: str) -> BaseWeights:
+        """Describe how a LoRA model gets its frozen parameters from the base, which is in ``folder``."""
+        model = self._model
+        source = model.source
+        lora = model.role.lora
+        assert lora is not None
+        layers = [layer for chunk in model.chunks for layer in _frozen_layers(chunk)]
+        local_names = [f"model.{layer.matrix_name}" for layer in layers if layer.is_nf4]
+        quantized = {name for names in gather_objects(local_names, model.layout.everyone) for name in names}
+        is_policy = model.role.head == "tokens"
+        names = {name: name for name in source.names if name.startswith("model.")}
+        if not is_policy:
+            names = {name: name for name in names if not name.startswith("model.head.")}
+        dtypes = dict.fromkeys(quantized, model.dtype)
+        if (
+            model.dtype == torch.bfloat16
+        ):  # undo the rounding, except where QLoRA has quantized the rounded values
+            names |= {name: exact_name(source, name) for name in names if name not in quantized}
+        else:
+            dtypes |= {name: model.dtype for name in names if source.dtype(name).is_floating_point}
+        return BaseWeights(
+            source=source,
+            folder=folder,
+            run_url=run_url,
+            names=names,
+            scale=lora.alpha / lora.rank,
+            dropout=lora.dropout,
+            dtypes=dtypes,
+            nf4_dtypes=dict.fromkeys(quantized, model.dtype),
+            has_carried=is_policy,
+        )
 
     def squared_change(self) -> float:
         """Return this rank's share of ‖W − W₀‖², where W₀ are the weights that training started from."""
@@ -100,20 +141,6 @@ class TunedWeights:
             return read_exact(source, f"model.{name}", box.offset, shape)
         values = source.read(f"model.{name}", offset=box.offset, shape=shape)
         source.close()
-        return values
-
-    def _restore_frozen(self, name: str, box: Box, layer: FrozenMatrix | None) -> Tensor:
-        """Return a frozen parameter without bfloat16 rounding, with its adapter merged if it has one.
-
-        ``layer`` is the module that holds the parameter, if that is a matrix which can take an adapter.
-        """
-        values = box.values
-        # An adapter on NF4 has learned to correct the quantized matrix, so keep the quantized values.
-        is_nf4 = layer is not None and layer.is_nf4
-        if values.dtype == torch.bfloat16 and not is_nf4:
-            values = self._read_source(name, box)
-        if layer is not None and layer.scale:
-            return self._adapter_change(layer).add_(values.cpu())
         return values
 
     def _adapter_change(self, layer: FrozenMatrix) -> Tensor:

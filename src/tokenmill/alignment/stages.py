@@ -30,7 +30,7 @@ def add_history(record: Mapping[str, Any] | None, source: State) -> dict[str, An
 
 def describe_merge(adapter: Tuning, source: State, likeness: Likeness) -> Tuning:
     """Return the history of the model that results from merging an adapter into ``source``."""
-    merged = replace(adapter, trained_on=None, nf4_dtype=None)
+    merged = replace(adapter, trained_on=None, nf4_dtype=None, num_joined=0)
     if likeness != "same":
         last = adapter.stages[-1]
         if likeness == "other":  # the verdict was measured on another model

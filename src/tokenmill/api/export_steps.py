@@ -484,7 +484,12 @@ def _convert(
 
 def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
     """Copy an adapter, with a model card and the tokenizer and chat template that it was trained with."""
-    from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter, read_base_name
+    from tokenmill.alignment.adapter_export import (
+        add_descriptions,
+        check_named_base,
+        collect_adapter,
+        read_base_name,
+    )
     from tokenmill.operations.cleanup.objects import keep_exported_base
     from tokenmill.training.checkpointing import exported_prompt, processor
     from tokenmill.training.checkpointing.pretrained_config import ExportedModel
@@ -497,6 +502,7 @@ def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
             fix="omit --dtype",
         )
     files, tuning = collect_adapter(request.model.url, request.model.place)
+    files, base_warnings = check_named_base(files, tuning, request.model.url)
     tokenizer = request.model.load_tokenizer()
     has_defaults = _decide_on_prompt(request, tuning, tokenizer) == "template"
     if has_defaults:
@@ -514,4 +520,5 @@ def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
         storage.write_atomic(storage.join(folder, name), data)
     keep_exported_base(read_base_name(files, folder))
     note = exported_prompt.describe_defaults(tokenizer, prompt.defaults)
-    return ExportedModel(names=tuple(files), dtype="as trained", warnings=prompt.warnings, prompt_note=note)
+    warnings = (*base_warnings, *prompt.warnings)
+    return ExportedModel(names=tuple(files), dtype="as trained", warnings=warnings, prompt_note=note)

@@ -59,9 +59,9 @@ def verify(
         )
     source_problems = result["source_problems"]
     if source_problems:
-        findings += f", {units.counted(len(source_problems), 'imported file')} unusable outside the run"
+        findings += f", {units.counted(len(source_problems), 'model file')} unusable"
         messages += source_problems
-        messages.append("restore each file to use the imported model again; --repair cannot restore it")
+        messages.append("restore each file to use the model again; --repair cannot restore it")
     checked = f"{units.counted(result['num_files'], 'file')}, {units.size(result['num_bytes'])}"
     messages.append(f"{checked}, {findings}{deleted_note}")
     output.show(result, lambda: print(*messages, sep="\n"), quiet="\n".join(damaged_files + source_problems))

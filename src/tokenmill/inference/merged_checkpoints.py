@@ -1,25 +1,24 @@
-"""Turn a LoRA fine-tuning checkpoint into a full model by merging its adapters into the base.
+"""Turn a LoRA run's checkpoint for resuming into a model, which is merged with its base as it is read.
 
 Such a checkpoint holds only the weights that were trained. When a user names it as a model,
-``inference.resolving`` or the code that prepares a recipe's inputs calls this module. The merged model is
-built in the run's working folder, and then moved to ``progress/merged-STEP`` in the training job's folder.
-Later calls and the tasks on other nodes find it there.
+``inference.resolving`` or the code that prepares a recipe's inputs calls this module. The model is an adapted
+checkpoint (see ``models.checkpoint.adapted``). It is built in the run's working folder, and then moved to
+``progress/merged-STEP`` in the training job's folder. Later calls and the tasks on other nodes find it there.
 """
 
 import re
 from dataclasses import replace
-from typing import Any
-
-import torch
-from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.adapted import BaseWeights, name_stored, write_adapted_index
 from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
-from tokenmill.models.lora_factors import add_product, find_factor_names
+from tokenmill.models.lora_factors import find_factor_names
 from tokenmill.models.mtp_weights import without_mtp
-from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
+from tokenmill.run_folder.files.bases import COPY_FOLDER
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, has_index
+from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.files.working_folder import staging_folder
 from tokenmill.run_folder.history import SavedStep
 from tokenmill.run_folder.holds import read_holds
@@ -27,7 +26,6 @@ from tokenmill.run_folder.ledger import JobFolder, input_files
 
 _PREFIX = "merged-"
 _FACTOR = re.compile(r"model\..*\.lora_[ab]")
-_SHARD_BYTES = 2_000_000_000
 
 
 def has_adapter(url: str) -> bool:
@@ -37,7 +35,9 @@ def has_adapter(url: str) -> bool:
 
 
 def open_base(job: JobFolder) -> Checkpoint:
-    """Open the base checkpoint that a fine-tuning job started from."""
+    """Open the base checkpoint that a fine-tuning job started from, or the job's copy of it."""
+    if has_index(job.at("progress", COPY_FOLDER)):
+        return tensor_files.open_folder(job.at("progress", COPY_FOLDER))
     files = input_files(job.sources["checkpoint"], "checkpoint", job.run_url)
     urls = {file.name.rpartition("/")[2]: file.url for file in files}
     return Checkpoint(urls.pop(INDEX_NAME), urls)
@@ -56,7 +56,7 @@ def require_model(saved: SavedStep, where: str) -> str:
         where=where,
         got="a reward model, or adapters on 4-bit weights",
         fix="export its adapter with tokenmill export RUN@STEP FOLDER --format adapter, or fine-tune with "
-        "--keep-steps N, which keeps full models",
+        "--keep-steps N, which keeps models",
     )
 
 
@@ -112,44 +112,27 @@ def _merge_adapters(job: JobFolder, tuned: Checkpoint) -> str:
     if merged_factors != factors:
         return ""
     with staging_folder(job.run_url, url, INDEX_NAME) as staged:
-        _write_merged(str(staged), base, tuned)
+        _write_merged(str(staged), base, tuned, job.run_url)
     return url
 
 
-def _write_merged(url: str, base: Checkpoint, tuned: Checkpoint) -> None:
-    """Write the merged weights, the tokenizer files and the index as a checkpoint at ``url``."""
-    shards: list[dict[str, Any]] = []
-    boxes: dict[str, Box] = {}
-    num_bytes = 0
-    weight_names = [name for name in base.names if name.startswith("model.")]
-    for name in weight_names:
-        if num_bytes > _SHARD_BYTES:
-            shards.append(tensor_files.write_shard(url, len(shards), boxes))
-            boxes = {}
-            num_bytes = 0
-        boxes[name] = Box.whole(_merge_weight(name, base, tuned))
-        num_bytes += boxes[name].values.nbytes
-    shards.append(tensor_files.write_shard(url, len(shards), boxes))
+def _write_merged(url: str, base: Checkpoint, tuned: Checkpoint, run_url: str) -> None:
+    """Write the trained weights, the tokenizer files and the index as an adapted checkpoint at ``url``."""
+    boxes = {name_stored(name): Box.whole(values) for name, values in tuned.tensors().items()}
+    shards = [tensor_files.write_shard(url, 0, boxes)]
     for name, source in tuned.files.items():
         if name != INDEX_NAME and not name.endswith(".safetensors"):  # the tokenizer
             storage.write_atomic(storage.join(url, name), storage.read_bytes(source))
             shards.append({"file": name, "sha256": tuned.sha256_of(name), "tensors": {}})
     # Leave out the counters, so that the result cannot be mistaken for a checkpoint to resume from.
     extra = {key: value for key, value in tuned.state.extra.items() if key != "counters"}
-    tensor_files.write_index(url, replace(tuned.state, extra=extra), shards, carried_from=base)
-
-
-def _merge_weight(name: str, base: Checkpoint, tuned: Checkpoint) -> Tensor:
-    """Return one weight of the merged model: W + (α / r) B A if the matrix W has an adapter.
-
-    W is read from the fine-tuned checkpoint if it is there, and otherwise from the base model.
-    """
-    weight = (tuned if name in tuned.names else base).read(name)
-    base.close()  # otherwise the memory-mapped pages would double the resident memory
-    factor_names = find_factor_names(name, tuned.names)
-    if factor_names is None:
-        return weight
-    lora = tuned.state.extra["config"]["lora"]
-    dtype = torch.promote_types(weight.dtype, torch.float32)  # bfloat16 would round a small change away
-    lora_b, lora_a = (tuned.read(factor_name).to(dtype) for factor_name in factor_names)
-    return add_product(weight.to(dtype), lora_b, lora_a, lora["alpha"] / lora["rank"])
+    lora = extra["config"]["lora"]
+    weights = BaseWeights(
+        source=base,
+        folder=resolve_links(base.url).rpartition("/")[0],
+        run_url=run_url,
+        names={name: name for name in base.names if name.startswith("model.")},
+        scale=lora["alpha"] / lora["rank"],
+        dropout=lora.get("dropout", 0.0),
+    )
+    write_adapted_index(url, replace(tuned.state, extra=extra), shards, weights)

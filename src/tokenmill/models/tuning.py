@@ -40,6 +40,7 @@ _TUNING_TYPES: dict[str, Any] = {
     "has_all_stages": bool,
     "trained_on": Mapping,
     "nf4_dtype": str,
+    "num_joined": int,
 }
 _HELDOUT_TYPES: dict[str, Any] = {
     "before": int | float,
@@ -131,6 +132,8 @@ class Tuning:
 
     It is empty without QLoRA, and None if unknown.
     """
+    num_joined: int = 0
+    """The number of stages before the last one that an adapter holds too."""
 
     @classmethod
     def from_extra(cls, extra: Mapping[str, Any]) -> "Tuning":
@@ -187,12 +190,13 @@ class Tuning:
             "examples": self.examples or None,
             "trained_on": asdict(self.trained_on) if self.trained_on else None,
             "nf4_dtype": self.nf4_dtype,
+            "num_joined": self.num_joined or None,
         }
         return last | {key: value for key, value in record.items() if value is not None}
 
-    def before_last_stage(self) -> "Tuning":
-        """Return the history of the model that the last stage started from."""
-        return replace(self.before_stages(), stages=self.stages[:-1])
+    def before_adapter(self) -> "Tuning":
+        """Return the history of the model that an adapter with this history belongs on."""
+        return replace(self.before_stages(), stages=self.stages[: -1 - self.num_joined])
 
     def before_stages(self) -> "Tuning":
         """Return the history without any stage: only the base model, or the merge in its place."""

@@ -17,7 +17,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.references.adapter_names import AdapterBase, find_base, is_adapter
 from tokenmill.executors.references.finder import HOME
 from tokenmill.executors.references.model_names import open_hub_model, path_or_hub
-from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
+from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of, read_mapping
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.merges import find_merged_inputs, with_config_from
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
@@ -202,12 +202,15 @@ def _import_model(draft: RecipeDraft, model: str) -> RecipeDraft:
 
 
 def _is_read_in_place(draft: RecipeDraft, model: str) -> bool:
-    """Return whether all jobs that read a model evaluate or export it, so that it need not be copied.
+    """Return whether a model need not be copied.
 
-    Their results are usable without the model. A training job needs its initial weights to resume and to
-    merge an adapter, so it gets a copy.
+    The results of an evaluation or an export are usable without the model. A LoRA model needs its base, so it
+    refers only to a commit on the Hub, which can be downloaded again.
     """
     readers = [job for job in draft.jobs if model in map(draft.inputs_of(job).get, _CHECKPOINT_INPUTS)]
+    has_lora = any(read_mapping(draft.jobs[job], "config").get("lora") is not None for job in readers)
+    if has_lora and all(map(storage.is_hub_model, paths_of(draft.inputs[model]))):
+        return True
     return all(any(draft.is_built_in_for(job, role) for role in _IN_PLACE_ROLES) for job in readers)
 
 

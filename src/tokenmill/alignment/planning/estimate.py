@@ -107,12 +107,12 @@ def _add_checkpoints(estimate: JobEstimate, config: TuningConfig, setup: Setup) 
         estimate, plan, expected_bytes=expected_bytes, num_saves=num_saves, num_models=num_kept + 1
     )
     num_parameters = setup.sizes["checkpoint"].num_parameters
-    writes_full_model = config.lora is None or config.lora.merge
-    result_bytes = weight_bytes(num_parameters if writes_full_model else num_learning(setup), setup.dtype)
-    kept_bytes = num_kept * weight_bytes(num_parameters, "float32")
-    return replace(
-        estimate, model_bytes=result_bytes, disk_bytes=result_bytes + kept_bytes + estimate.disk_bytes
-    )
+    model_bytes = weight_bytes(num_parameters, setup.dtype)
+    if config.lora is None:
+        stored_bytes = model_bytes + num_kept * weight_bytes(num_parameters, "float32")
+    else:  # the result and the output `adapter` each have the adapters, and so does every kept step
+        stored_bytes = (num_kept + 2) * weight_bytes(num_learning(setup), "float32")
+    return replace(estimate, model_bytes=model_bytes, disk_bytes=stored_bytes + estimate.disk_bytes)
 
 
 def _estimate_setup(requested: Setup, request: EstimateRequest, length_option: str) -> JobEstimate:

@@ -26,7 +26,8 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.models.checkpoint.sources import SourceReader
 from tokenmill.operations import verify
 from tokenmill.operations.progress import verify_progress
-from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index
+from tokenmill.run_folder.files.bases import find_base_folder
+from tokenmill.run_folder.files.checkpoint_index import BASE_KEY, INDEX_NAME, read_index
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import is_unfinished
 
@@ -132,13 +133,14 @@ def remove_documents(place: PassPlace, entries: RemovalEntries, *, is_confirmed:
     return RemovalTask(place=place, tokenizer=entries.tokenizer).carry_out(request, is_confirmed=is_confirmed)
 
 
-# The model files outside a run that its imported checkpoints read in place. ``verify`` reports problems with
-# these files separately, because no repair can restore them.
+# The model files that a run's checkpoints refer to: those that an import reads in place, and the bases of
+# LoRA models. ``verify`` reports problems with these files separately, because no repair can restore them.
 
 
 def list_source_problems(run_url: str, job: str = "") -> list[str]:
-    """Return a message for each source file of an imported checkpoint that has changed or is unreadable."""
+    """Return a message for each file that a checkpoint refers to and that has changed or is unreadable."""
     problems = []
+    checked_bases: set[str] = set()
     for name, folder in folders_of(run_url, job).items():
         urls = []
         # The manifest may be damaged, which is not reported here.
@@ -147,7 +149,30 @@ def list_source_problems(run_url: str, job: str = "") -> list[str]:
         for url in urls:
             if url.endswith(f"/{INDEX_NAME}"):
                 problems += [f"{name}: {problem}" for problem in _check_sources(url)]
+                problems += [f"{name}: {problem}" for problem in _check_bases(url, checked_bases)]
     return problems
+
+
+def _check_bases(index_url: str, checked: set[str]) -> Iterator[str]:
+    """Yield the problems of a LoRA model's bases. ``checked`` has the bases that need no second look."""
+    try:
+        record = read_index(index_url).get(BASE_KEY)
+    except TokenmillError:  # as in `_check_sources`
+        return
+    if record is None or record["sha256"] in checked:
+        return
+    checked.add(record["sha256"])
+    try:
+        folder = find_base_folder(index_url, record)
+    except TokenmillError as error:
+        yield f"{error.what}: {error.expected}"
+        return
+    base_url = storage.join(folder, INDEX_NAME)
+    for name, sha256 in read_index(base_url)["files"].items():
+        url = storage.join(folder, name)
+        if not storage.exists(url) or storage.sha256_of(url) != sha256:
+            yield f"a file of the LoRA model's base is missing or damaged: {url}"
+    yield from _check_bases(base_url, checked)
 
 
 def _check_sources(index_url: str) -> Iterator[str]:

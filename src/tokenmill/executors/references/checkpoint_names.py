@@ -21,7 +21,7 @@ from typing import Final, Literal, NamedTuple
 from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.executors.references.run_results import find_model_jobs, is_run_folder
-from tokenmill.run_folder.files.checkpoint_index import has_index
+from tokenmill.run_folder.files.checkpoint_index import BASE_KEY, INDEX_NAME, has_index, read_index
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import has_manifest, is_job, parse_job_path
 from tokenmill.run_folder.history import SavedStep, TrainingHistory, locate_output, parse_saved_step
@@ -78,7 +78,7 @@ def find_named_adapter(name: StepName, where: str) -> str:
     """Return the folder with the adapters of ``RUN[:JOB]@STEP``.
 
     This is the step's training checkpoint. If there is none, and the step is the job's result, it is the
-    job's ``adapter`` output.
+    job's ``adapter`` output. Otherwise, it is the step's kept model.
     """
     history = open_history(name, where)
     step = choose_step(history, name, where)
@@ -86,6 +86,9 @@ def find_named_adapter(name: StepName, where: str) -> str:
     adapter = locate_output(history.folder, "adapter")
     if adapter and not has_state and history.result and history.result.step == step:
         return adapter
+    kept = [saved.url for saved in history.models if saved.step == step]
+    if not has_state and kept and BASE_KEY in read_index(storage.join(kept[0], INDEX_NAME)):
+        return kept[0]
     return find_named_step(name._replace(step=step), where, needs_state=True).url
 
 

@@ -14,7 +14,8 @@ index is written last, so a folder without one is not a checkpoint.
 
 A checkpoint can also refer to an external model's safetensors files instead of copying them (see
 ``sources``). A box in such a file names its ``tensor`` there, and the ``start`` and ``strides`` of its values
-within that tensor.
+within that tensor. An *adapted* checkpoint stores only what LoRA has trained, and is merged with its base
+checkpoint as it is read (see ``adapted``).
 
 Tensors are named ``model.<parameter>`` and ``optimizer.<state>.<parameter>``. Tensors named ``carried.…``
 belong to the model too, but no job loads them: ``write_index`` copies them from the checkpoint that the job
@@ -26,6 +27,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any, cast
 
 import safetensors
@@ -35,7 +37,12 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.models.checkpoint.sources import SourceReader
+from tokenmill.models.lora_factors import add_product
+from tokenmill.run_folder.files.bases import find_base_folder
 from tokenmill.run_folder.files.checkpoint_index import (
+    ADAPTED_VERSION,
+    ADAPTER_PREFIX,
+    BASE_KEY,
     CARRIED_KEY,
     CARRIED_PREFIX,
     FORMAT_VERSION,
@@ -79,6 +86,8 @@ _CARRIED_FILE_BYTES = 256 << 20
 """Bytes of carried tensors after which a file is written. This much is held in memory at a time."""
 _MAX_MAPPED_BYTES = 64 << 20
 """Number of bytes to read before unmapping the files, whose pages count as resident memory until then."""
+_MAX_MERGED_VALUES = 2**22
+"""A matrix is merged with its adapter in parts of about this many values, to bound the memory."""
 _NAMES = {code: name for name, code in _CODES.items()}
 
 
@@ -153,6 +162,7 @@ def write_index(
     in_place: Mapping[str, dict[str, Any]] | None = None,
     sources: Mapping[str, str] | None = None,
     carried_from: "Checkpoint | None" = None,
+    base: Mapping[str, Any] | None = None,
 ) -> None:
     """Write a checkpoint's index, which makes the checkpoint complete.
 
@@ -160,16 +170,18 @@ def write_index(
         folder_url: the checkpoint's folder.
         state: the checkpoint's metadata.
         shards: the results of ``write_shard`` on all ranks, in rank order.
-        in_place: index entries of further tensors, which stay in an external model's files.
+        in_place: index entries of further tensors, which stay in an external model's files or in the base.
         sources: the SHA-256 of each of those external files, by URL.
         carried_from: the checkpoint whose carried tensors are copied into the folder, with their record.
+        base: the record of the base, for an adapted checkpoint.
 
     Raises:
         FormatError: the boxes of a tensor disagree, overlap or do not cover it.
         StorageError: the index could not be written, or a different one already exists.
     """
     for name, entry in (in_place or {}).items():
-        _check_cover(name, entry)
+        if "from_base" not in entry:
+            _check_cover(name, entry)
     extra = dict(state.extra)
     if carried_from is not None and CARRIED_KEY in carried_from.state.extra:
         shards = [*shards, *_copy_carried(carried_from, folder_url)]
@@ -188,6 +200,8 @@ def write_index(
     }
     if sources:
         index |= {"format_version": IN_PLACE_VERSION, "sources": dict(sources)}
+    if base:
+        index |= {"format_version": ADAPTED_VERSION, BASE_KEY: dict(base)}
     url = storage.join(folder_url, INDEX_NAME)
     data = dump_index(index)
     if not storage.publish_once(url, data) and not _is_same_json(storage.read_bytes(url), data):
@@ -343,10 +357,14 @@ class Checkpoint:
 
     Attributes:
         state: the checkpoint's metadata.
-        names: names of all tensors, sorted.
+        names: names of all tensors, sorted. The LoRA factors of an adapted checkpoint are not among them.
+        base_record: the index's record of the base. It is empty unless the checkpoint is adapted.
     """
 
-    _mapped_bytes = 0  # a class attribute, because a subclass without files skips this constructor
+    # These are class attributes, because a subclass without files skips the constructor.
+    _mapped_bytes = 0
+    _opened_base: "Checkpoint | None" = None
+    base_record: Mapping[str, Any] = MappingProxyType({})
 
     def __init__(self, index_url: str, files: Mapping[str, str] | None = None) -> None:
         self.url = index_url
@@ -358,8 +376,40 @@ class Checkpoint:
         self._sources = SourceReader(folder, index.get("sources", {}))
         self._opened: dict[str, Any] = {}
         self._headers: dict[str, tuple[int, dict[str, Any]]] = {}
-        self.names = sorted(self._tensors)
+        self.names = sorted(name for name in self._tensors if not name.startswith(ADAPTER_PREFIX))
         self.state = state_of(index)
+        self.base_record = index.get(BASE_KEY, {})
+
+    @property
+    def is_adapted(self) -> bool:
+        """Whether the checkpoint stores only what LoRA has trained, and reads the rest from ``base``."""
+        return bool(self.base_record)
+
+    @property
+    def base(self) -> "Checkpoint":
+        """The base of an adapted checkpoint. Raises InputError if it is missing."""
+        if self._opened_base is None:
+            self._opened_base = open_folder(find_base_folder(self.url, self.base_record))
+        return self._opened_base
+
+    @property
+    def stored(self) -> "Checkpoint":
+        """The checkpoint as it is stored. Only a view differs from it."""
+        return self
+
+    def find_stored_name(self, name: str) -> str:
+        """Return the name that a tensor has in ``stored``."""
+        return name
+
+    def read_trained(self) -> dict[str, Tensor]:
+        """Read the tensors that an adapted checkpoint stores itself, by their names in the model."""
+        names = [name for name, entry in self._tensors.items() if "from_base" not in entry]
+        return {name.partition(".")[2]: self.read(name) for name in names}
+
+    @property
+    def nf4_dtype(self) -> str:
+        """The dtype to which an adapted checkpoint dequantizes its base from NF4. Empty without QLoRA."""
+        return next((entry["nf4_dtype"] for entry in self._tensors.values() if "nf4_dtype" in entry), "")
 
     @property
     def files(self) -> dict[str, str]:
@@ -370,6 +420,8 @@ class Checkpoint:
         """Unmap the checkpoint's files. A later read maps them again."""
         self._opened.clear()
         self._mapped_bytes = 0
+        if self._opened_base is not None:
+            self._opened_base.close()
 
     def limit_mapped_memory(self) -> None:
         """Unmap the checkpoint's files if more than ``_MAX_MAPPED_BYTES`` have been read.
@@ -384,7 +436,7 @@ class Checkpoint:
         return self._sha256.get(name, "")
 
     def verify(self, *, part: int = 0, num_parts: int = 1) -> None:
-        """Verify the checksums of the checkpoint's files.
+        """Verify the checksums of the checkpoint's files, and of those of its base.
 
         ``num_parts`` readers can split the work, each passing a different ``part``.
 
@@ -396,6 +448,8 @@ class Checkpoint:
             self._sources.find_unchanged(source, trusts_times=False)
         for name in sorted(self._sha256)[part::num_parts]:
             _verify_file(self._urls[name], self._sha256[name])
+        if self.is_adapted:
+            self.base.verify(part=part, num_parts=num_parts)
 
     def shape(self, name: str) -> Shape:
         """Return the global shape of a tensor."""
@@ -425,13 +479,15 @@ class Checkpoint:
         Raises:
             StorageError: the tensor's file is missing or cannot be read.
             FormatError: there is no such tensor, or its file is damaged.
-            InputError: an external model's file that the checkpoint refers to is missing.
+            InputError: the base, or an external model's file that the checkpoint refers to, is missing.
             IdentityError: such a file has changed.
         """
         entry = self._entry(name)
         offset = offset or (0,) * len(entry["shape"])
         shape = shape or tuple(size - first for size, first in zip(entry["shape"], offset, strict=True))
         result = torch.empty(shape, dtype=_DTYPES[entry["dtype"]])
+        if "from_base" in entry:
+            self._fill_from_base(result, entry, offset)
         for box in entry["boxes"]:
             overlap = _intersect(offset, shape, tuple(box["offset"]), tuple(box["shape"]))
             if overlap is None:
@@ -445,6 +501,43 @@ class Checkpoint:
         # Count the whole tensor, since reading some columns touches all of its pages.
         self._mapped_bytes += math.prod(entry["shape"]) * result.itemsize
         return result
+
+    def _fill_from_base(self, result: Tensor, entry: Mapping[str, Any], offset: Shape) -> None:
+        """Fill ``result`` with the piece at ``offset`` of a tensor that is computed from the base."""
+        if not result.numel():
+            return
+        if "factors" not in entry and "nf4_dtype" not in entry:
+            result.copy_(self.base.read(entry["from_base"], offset=offset, shape=tuple(result.shape)))
+            return
+        num_at_once = max(1, _MAX_MERGED_VALUES // result[0].numel())  # rows, or experts of a stack
+        for first in range(0, len(result), num_at_once):
+            part = result[first : first + num_at_once]
+            part.copy_(self._merge(entry, (offset[0] + first, *offset[1:]), tuple(part.shape)))
+
+    def _merge(self, entry: Mapping[str, Any], offset: Shape, shape: Shape) -> Tensor:
+        """Return a piece of W + scale · B A, where W is a matrix of the base, or a stack of matrices."""
+        columns = slice(offset[-1], offset[-1] + shape[-1])
+        if "nf4_dtype" in entry:
+            from tokenmill.kernels.packed_products import pack, unpacked  # deferred: only QLoRA needs them
+
+            # Quantize whole rows, since a block of NF4 shares one scale.
+            rows = self.base.read(
+                entry["from_base"], offset=(*offset[:-1], 0), shape=(*shape[:-1], entry["shape"][-1])
+            )
+            rounded = unpacked(pack(rows.flatten(0, -2), "nf4"), dtype=_DTYPES[entry["nf4_dtype"]])
+            weight = rounded.view(rows.shape)[..., columns]
+        else:
+            weight = self.base.read(entry["from_base"], offset=offset, shape=shape)
+        if "factors" not in entry:
+            return weight
+        name_b, name_a = entry["factors"]
+        rank = self.shape(name_b)[-1]
+        factor_b = self.read(name_b, offset=(*offset[:-1], 0), shape=(*shape[:-1], rank))
+        factor_a = self.read(
+            name_a, offset=(*offset[:-2], 0, offset[-1]), shape=(*shape[:-2], rank, shape[-1])
+        )
+        # In float32, the last bit would depend on the machine and on the shape of the piece.
+        return add_product(weight.double(), factor_b.double(), factor_a.double(), self.base_record["scale"])
 
     def _map_source(self, box: Mapping[str, Any]) -> Tensor:
         """Return a memory-mapped view of a box that is stored in an external model's file."""

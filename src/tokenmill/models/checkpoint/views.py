@@ -51,6 +51,17 @@ class CheckpointView(Checkpoint):
         """The files of the underlying checkpoint."""
         return self._base.files
 
+    @property
+    def stored(self) -> Checkpoint:
+        """The underlying checkpoint that is not a view."""
+        return self._base.stored
+
+    def find_stored_name(self, name: str) -> str:
+        """Return the name that a tensor has in ``stored``. The tensor must not be a computed one."""
+        origin = self._find_origin(name)
+        assert isinstance(origin, str), f"{name} is not stored"
+        return self._base.find_stored_name(origin)
+
     def close(self) -> None:
         """Unmap the files of the underlying checkpoint."""
         self._base.close()

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from tokenmill.errors import TokenmillError
+from tokenmill.run_folder.files.bases import list_job_bases
 from tokenmill.run_folder.files.paths import has_manifest, is_job, parse_job_path
 from tokenmill.run_folder.files.places import read_run_id, resolve_links
 from tokenmill.run_folder.history import TrainingHistory
@@ -89,7 +90,10 @@ class _Uses:
                 self.checkpoints |= _list_permanent_checkpoints(folder)
             else:
                 self.referred.add(list_referred(folder))
-            # An adapter without merged weights is useless without its base model.
+            # An adapter is useless without its base model.
+            self.read.add(
+                open_writers(url for url in list_job_bases(folder.url) if not url.startswith(folder.url))
+            )
             if has_port(folder, "adapter") and not has_port(folder, "checkpoint"):
                 self.read.add(list_parents(folder))
 

@@ -8,6 +8,7 @@ The main modules::
     commits    the commit records of finished shards
     archives   packs other small files into ZIP files
     latest     the links to the current outputs
+    bases      finds the base model of a checkpoint that stores only LoRA adapters
     marks      records which outputs were released to save space
     versions   the version of the code that a job's record names
     locks      an advisory lock between the processes of a run

@@ -25,6 +25,12 @@ IN_PLACE_VERSION = 3
 
 Other indexes keep ``FORMAT_VERSION``, so that a reader of that version can open them.
 """
+ADAPTED_VERSION = 4
+"""Format version of an index that refers to a base checkpoint. See ``models.checkpoint.adapted``."""
+BASE_KEY = "base"
+"""Key in such an index: the base's ``sha256`` and ``name``, and the adapter's ``scale`` and ``dropout``."""
+ADAPTER_PREFIX = "adapter."
+"""Prefix of the LoRA factors in such an index."""
 STORED_DTYPES = ("float64", "float32", "bfloat16", "float16", "int64")
 """The dtypes that the tensors of a checkpoint can have."""
 INDEX_NAME = "index.json"
@@ -243,8 +249,8 @@ def read_index(url: str) -> dict[str, Any]:
         ) from error.__cause__
     except (ValueError, KeyError, TypeError) as error:
         raise FormatError("the index of a checkpoint is damaged", where=url, got=str(error)) from error
-    if version not in (FORMAT_VERSION, IN_PLACE_VERSION):
-        known = f"{FORMAT_VERSION} or {IN_PLACE_VERSION}"
+    if version not in (FORMAT_VERSION, IN_PLACE_VERSION, ADAPTED_VERSION):
+        known = f"{FORMAT_VERSION} to {ADAPTED_VERSION}"
         raise VersionError(
             "the checkpoint has an unsupported format version", where=url, expected=known, got=str(version)
         )

@@ -35,7 +35,7 @@ _ATTEMPT = r"\w+-(?:[0-9a-f]+|s\d+r\d+(?:n\d+)?)"
 _NUMBERED = r"(\d+/)?\d+(\.\d+)?\.json"
 """Matches the record of a shard or task, with an optional group folder and lease generation."""
 CHECKPOINT_FILE = (
-    r"(index\.json|shard-\d+\.safetensors|written-[\w-]+\.json|tokenizer\.json|chat_template\.jinja"
+    r"((index|base)\.json|shard-\d+\.safetensors|written-[\w-]+\.json|tokenizer\.json|chat_template\.jinja"
     r"|(tokenizer|generation|source_multimodal)_config\.json|special_tokens_map\.json)"
 )
 """The regular expression for the file names in a checkpoint's folder."""

@@ -18,6 +18,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError, TokenmillError
 from tokenmill.run_folder.evidence.failures import error_class
+from tokenmill.run_folder.files.bases import list_job_bases
 from tokenmill.run_folder.files.commits import Commits
 from tokenmill.run_folder.files.latest import show_latest
 from tokenmill.run_folder.files.layout import is_reference, locate_job, resolve
@@ -174,7 +175,8 @@ def _is_held(job_url: str, port: str, released: Container[tuple[str, str]]) -> b
     """Return whether a job that reads a port still has outputs that refer to another job's files.
 
     Such outputs may point into the port, so it must stay. Job folders of earlier options count as readers
-    too. References in the (job folder, port) pairs of ``released`` do not count.
+    too. References in the (job folder, port) pairs of ``released`` do not count. The base of a LoRA model
+    must stay as well.
     """
     jobs_url, _, folder_name = job_url.rpartition("/")
     for other_name in storage.list_names(jobs_url):
@@ -187,6 +189,8 @@ def _is_held(job_url: str, port: str, released: Container[tuple[str, str]]) -> b
         if not is_reader:
             continue
         if any((other_url, _port_of(output)) not in released for output in references_of(other_url)):
+            return True
+        if port == "checkpoint" and any(url.startswith(f"{job_url}/") for url in list_job_bases(other_url)):
             return True
     return False
 

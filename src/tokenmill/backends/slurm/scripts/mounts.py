@@ -30,6 +30,7 @@ from tokenmill.executors.sites.container import Container, HostView
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder import secrets
+from tokenmill.run_folder.files.bases import list_base_folders, list_job_bases
 from tokenmill.run_folder.files.paths import is_job, split_job_url
 from tokenmill.run_folder.files.versions import code_digest
 from tokenmill.run_folder.graph import lay_out
@@ -115,7 +116,10 @@ def _of_source(source: Source, run_url: str) -> Iterator[str]:
         if part.folder and storage.is_local(part.folder):
             yield storage.absolute(split_job_url(part.folder).run_url)
             yield from _list_import_paths(JobFolder(part.folder))
+            yield from filter(os.path.isdir, list_job_bases(part.folder))
         for input_path in part.paths:
+            if storage.is_local(input_path):
+                yield from filter(os.path.isdir, list_base_folders(storage.absolute(input_path)))
             # Skip remote inputs, except crawls and samples: a crawl's mirror may be a local folder, and a
             # sample always is.
             if not storage.is_local(input_path) and not input_path.startswith((crawl.SCHEME, samples.SCHEME)):
