@@ -316,6 +316,7 @@ def test_recipe_options_target_existing_keys_and_every_standard_option_is_used()
                 known |= {("jobs", job, "release") for job in outline.jobs}
                 mappings = [key for key in outline.keys if key[-1] == "columns"]  # their keys have no schema
                 known |= {(*key, usual) for key in mappings for usual in ("prompt", "completion")}
+                known.add(("secrets", "ENDPOINT_API_KEY"))  # secrets have no schema either
                 assert {tuple(key.split(".")) for key in own.keys} <= known, (recipe, name)
             else:
                 assert name in fitting, (recipe, name)

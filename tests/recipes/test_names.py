@@ -32,6 +32,7 @@ NEEDED = {
     "data.concatenate.run": {"inputs": ("a", "b")},
     "data.dataset_folder.run_folder": {"folder": "x"},
     "data.fetch.run": {"folder": "x"},
+    "evaluation.selection.job.run": {"judge": "number"},
     "inference.writing.run": {"prompts": ("a",)},
     "training.sweep.run": {"lines": {"a": ("first",)}},
     "evaluation.analysis.compare.run": {"variants": {"a": ("first",), "b": ("second",)}},

@@ -38,9 +38,11 @@ _SHRINKING = (
         ["--steps 2", "--batch-size 4", "--num-generations 2", "--max-new-tokens 4"],
         "fewer and shorter completions",
     ),
+    (_REAL_RUN + "batch .*--samples", ["--samples 2", "--max-new-tokens 4"], "fewer and shorter samples"),
+    (_REAL_RUN + "batch .*--min-score", ["--min-score -1"], "the small model gets no answer right"),
     (r"tokenmill evaluate .*--limit", ["--limit 2"], "fewer items"),
     (
-        r"tokenmill evaluate .*(gsm8k|\.csv|test\.jsonl)",
+        r"tokenmill evaluate .*(gsm8k|\.csv|test\.jsonl|additions\.jsonl)",
         ["--max-new-tokens 8"],
         "the small model never ends an answer",
     ),

@@ -33,6 +33,7 @@ from tokenmill.executors.references.checkpoint_names import ALL, expand_all, ope
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint.sender import check_endpoint
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
+from tokenmill.recipes.batch_jobs import KEY_VARIABLE
 from tokenmill.recipes.benchmarks_config import COMMAND, FOLLOWING_ENTRY, RANKING_JOB, job_name
 from tokenmill.recipes.for_run import load_evaluation
 from tokenmill.recipes.loading import recipe_of_values
@@ -40,7 +41,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.secrets import known_values
 
 _DEVICES = ("cpu", "cuda")
-_KEY_VARIABLE = "ENDPOINT_API_KEY"
 _MAX_LISTED = 3
 
 
@@ -296,7 +296,7 @@ def _refuse_single_served_model(names: set[str], base_url: str, key_file: str | 
     """Raise ConfigError if the server would answer for several names with the only model that it has."""
     from tokenmill.inference.endpoint import Endpoint  # deferred: the client imports numpy
 
-    key = next(iter(known_values({_KEY_VARIABLE: storage.absolute(key_file)} if key_file else {})), "")
+    key = next(iter(known_values({KEY_VARIABLE: storage.absolute(key_file)} if key_file else {})), "")
     with Endpoint(EndpointConfig(base_url=base_url, model=""), key=key) as endpoint:
         card = endpoint.fetch_model_card()  # no name matches, so only a single model is returned
     if card:
@@ -320,7 +320,7 @@ def _served_recipe(
         endpoint["extra_body"] = {"temperature": 0, **endpoint.get("extra_body", {})}
     mapping: dict[str, Any] = {"name": "evaluate", "inputs": {}, "jobs": {}}
     if options.api_key_file:
-        endpoint["key_variable"] = _KEY_VARIABLE
-        mapping["secrets"] = {_KEY_VARIABLE: storage.absolute(options.api_key_file)}
+        endpoint["key_variable"] = KEY_VARIABLE
+        mapping["secrets"] = {KEY_VARIABLE: storage.absolute(options.api_key_file)}
     models = {name: {"endpoint": {**endpoint, "model": served}} for name, served in names.items()}
     return Values(mapping | {"benchmarks": {**section, "models": models}}, Place(COMMAND))

@@ -7,6 +7,7 @@
 
 from dataclasses import replace
 
+from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft, paths_of, read_mapping
 
@@ -50,6 +51,9 @@ def _use_served_model(draft: RecipeDraft, name: str) -> RecipeDraft:
     defaults = {"model": models[0], "api": "chat" if config.get("as_chat") else "completions"}
     if KEY_VARIABLE in draft.secrets:
         defaults["key_variable"] = KEY_VARIABLE
+        # A resumed run is loaded in its first working directory, but reads its secrets in the current one.
+        key_file = storage.absolute(draft.secrets[KEY_VARIABLE])
+        draft = replace(draft, secrets={**draft.secrets, KEY_VARIABLE: key_file})
     kept_inputs = {port: source for port, source in inputs.items() if port not in _MODEL_PORTS}
     new_config = {**config, "endpoint": {**defaults, **read_mapping(config, "endpoint")}}
     draft = draft.with_job(name, {**job, "inputs": kept_inputs, "config": new_config})

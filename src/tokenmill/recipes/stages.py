@@ -19,6 +19,7 @@ from dataclasses import dataclass
 
 from tokenmill.config.values import build
 from tokenmill.executors.references.finder import is_bare_name
+from tokenmill.recipes.batch_jobs import complete_batch_jobs
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.code.inputs import list_by_repository
 from tokenmill.recipes.continued import (
@@ -174,6 +175,8 @@ def _fetch_named_benchmarks(draft: RecipeDraft) -> RecipeDraft:
 RESOLVE_INPUTS = LoadingStage(
     "resolve inputs",
     (
+        # The name of a served model is no path.
+        complete_batch_jobs,
         # Turn what the user typed into paths.
         use_newest_samples,
         expand_paths,

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tokenmill.config.user_functions import names_function
-from tokenmill.data.formats.kept_rows import restore_values
+from tokenmill.data.formats.kept_rows import restore_values, spell_cells
 from tokenmill.evaluation.grading.answers import judge
 from tokenmill.evaluation.grading.rewards import reward_samples
 from tokenmill.evaluation.selection.config import SampleSelectionConfig
@@ -47,14 +47,15 @@ def _score_answers(
 
 
 def _read_columns(row: SampledRow) -> dict[str, Any]:
-    """Return the input row's columns, with the standard names in lower case."""
+    """Return the input row's columns as an evaluation reads them, so a CSV file's cells are strings."""
     document = row.document
     columns = {"id": document.id, "text": document.text, **document.metadata}
     if document.row_layout is not None:
         values, annotations = restore_values(document, document.row_layout)
-        columns = {**annotations, **values}
+        columns = {**annotations, **spell_cells(values, document.row_layout)}
     elif document.url:
         columns["url"] = document.url
+    # The standard column names match regardless of case.
     return {name.lower() if name.lower() in COLUMNS else name: value for name, value in columns.items()}
 
 
