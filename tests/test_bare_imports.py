@@ -35,6 +35,7 @@ NEEDS_MORE |= dict.fromkeys(
 NEEDS_MORE |= dict.fromkeys(
     (
         "tokenmill.inference.batch.job",
+        "tokenmill.inference.batch.samples",
         *(f"tokenmill.inference.batch.{n}" for n in ("body", "config", "backends", "rows", "shard", "table")),
     ),
     "orjson",
