@@ -246,7 +246,7 @@ def test_unsupported_checkpoint_format_version_is_refused(tmp_path: Path) -> Non
     folder = save(tmp_path)
     index = json.loads((tmp_path / "index.json").read_bytes()) | {"format_version": 1}
     (tmp_path / "index.json").write_text(json.dumps(index))
-    with pytest.raises(VersionError, match=r"expected: 2 or 3\n  got: 1"):
+    with pytest.raises(VersionError, match=r"expected: 2 to 4\n  got: 1"):
         open_folder(folder)
 
 
