@@ -22,7 +22,8 @@ from tokenmill.alignment.weights import Role
 from tokenmill.doctor.recipe.random_inputs import UntrainedCheckpoint
 from tokenmill.errors import ConfigError
 from tokenmill.models.checkpoint.tensor_files import open_pieces
-from tokenmill.models.huggingface.families import read_config
+from tokenmill.models.huggingface.families import read_config, tensor_table
+from tokenmill.models.stored import read_any_config
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import plain_name
@@ -32,6 +33,7 @@ peft = pytest.importorskip("peft")
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:peft")
 
 IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
+MERGE = "tokenmill.alignment.adapters.run_merge"
 SHORT = {"num_steps": 2, "batch_size": 4, "learning_rate": 0.02, "heldout_examples": 0, "warmup_share": 0}
 # As in PEFT, a list has ends of names, and a string is a regular expression.
 PATTERNS = [
@@ -99,6 +101,20 @@ def test_ten_patterns_select_the_modules_that_peft_selects(family):
 @pytest.mark.parametrize("family", sorted(set(FAMILIES) - {"mamba2"}))
 def test_all_linear_selects_the_modules_that_peft_selects_in_every_family(family):
     assert list_ours(family, "all-linear") == list_theirs(family, "all-linear")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("patterns", ["all-linear", ["c_attn"], r".*\.1\..*\.c_proj"])
+def test_a_model_that_transformers_runs_gets_the_modules_that_peft_selects(patterns):
+    config = transformers.GPTBigCodeConfig(vocab_size=320, n_embd=32, n_layer=2, n_head=4, n_positions=64)
+    sizes, _ = read_any_config(config.to_dict(), "config.json", "transformers")
+    lora = LoraConfig(target_modules=(patterns,) if isinstance(patterns, str) else tuple(patterns))
+    targets = find_targets(sizes, lora)
+    ours = {name for name, (part,) in tensor_table(sizes).items() if part.name in targets}
+    model = transformers.AutoModelForCausalLM.from_config(config)
+    theirs = peft.get_peft_model(model, peft.LoraConfig(target_modules=patterns)).targeted_module_names
+    assert ours == {f"{name}.weight" for name in theirs}
+    assert check_layers(sizes, lora) == ()
 
 
 def test_all_linear_leaves_out_what_peft_would_refuse():
@@ -202,3 +218,7 @@ def test_adapters_on_replicated_matrices_learn_the_same_on_two_ranks(family, lay
     _, together = succeeded(ranks)[0]
     expected, found = (safetensors.torch.load_file(each["adapter"][0].url) for each in (alone, together))
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-10)
+    # QLoRA leaves these matrices unquantized, and so must a merge.
+    merged = run_job(MERGE, {"nf4": True}, tmp_path / "merge", adapter=alone["adapter"], **inputs)
+    weights = (open_pieces(each["checkpoint"]).tensors() for each in (merged, alone))
+    torch.testing.assert_close(*weights, rtol=0, atol=1e-6, check_dtype=False)

@@ -198,7 +198,7 @@ def _list_modules(config: TransformerConfig, model_type: str, is_multimodal: boo
 def _list_stored_modules(config: TransformerConfig) -> Iterator[tuple[str, _Kind, tuple[str, ...]]]:
     """Yield the module name and the kind of each exported tensor, and the parameters that it holds."""
     for stored, parts in tensor_table(config).items():
-        if parts[0].expert:  # the first routed expert stands for all, since they are adapted together
+        if parts[0].expert:  # the first routed expert represents all, since they are adapted together
             continue
         kind: _Kind = "linear"
         if is_routed(config, parts[0]):

@@ -62,8 +62,8 @@ class RecordingServer(VllmServer):
         return super()._post(route, body)
 
 
-def install(wheel: Path, work: Path) -> str:
-    """Unpack the wheel and make an environment on top of this one; returns the command of that vLLM."""
+def install(wheel: Path, work: Path, peer: Path = TOOLS / "compare/vllm_protocol/peer.py") -> str:
+    """Unpack the wheel and make an environment on top of this one; returns the command that runs ``peer``."""
     source = work / wheel.stem
     if not source.exists():
         with zipfile.ZipFile(wheel) as archive:
@@ -78,7 +78,8 @@ def install(wheel: Path, work: Path) -> str:
     subprocess.run([*pip, "--no-deps", *TORCH_PACKAGES], check=True)
     variables = [f"PYTHONPATH={source}", f"VLLM_CACHE_ROOT={work}/cache", "HF_HUB_OFFLINE=1"]
     variables += ["VLLM_TARGET_DEVICE=cpu", "VLLM_WORKER_MULTIPROC_METHOD=fork"]
-    return shlex.join(["env", *variables, python, "-P", str(TOOLS / "compare/vllm_protocol/peer.py")])
+    variables += ["VLLM_NO_USAGE_STATS=1", "VLLM_HOST_IP=127.0.0.1", "GLOO_SOCKET_IFNAME=lo"]
+    return shlex.join(["env", *variables, python, "-P", str(peer)])
 
 
 def run_server(server: RecordingServer, work: Path) -> Iterator[Row]:

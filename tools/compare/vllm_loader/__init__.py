@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.vllm_loader`` and its parts."""
