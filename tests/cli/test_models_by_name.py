@@ -319,6 +319,23 @@ def test_hub_adapter_loads_as_a_model_only_if_its_base_model_exists(command, run
     assert list(filter(is_weights, transferred(hub))) == ([] if command in PLANS else SHARDS)
 
 
+def test_lora_run_refers_to_its_hub_commit_and_downloads_it_again(run, hub, files):
+    hub.commit("team/small", files)
+    rows = [{"prompt": f"cat {number}", "completion": "sat"} for number in range(8)]
+    Path("rows.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    line = "run sft --model team/small --data rows.jsonl --lora --steps 1 --executor local -o tuned"
+    done = CliRunner().invoke(app, line.split())
+    assert done.exit_code == 0, done.output
+    [imported] = Path("tuned/jobs").glob("import-*/progress/imported/index.json")
+    assert json.loads(imported.read_text())["sources"]
+    run("export", "tuned")
+    shutil.rmtree("HF_HUB_CACHE")
+    hub.commit("team/small", files | {SHARDS[0]: b"other weights"})
+    run("export", "tuned")
+    first, second = (Path(f"out-{number}/model.safetensors").read_bytes() for number in range(2))
+    assert first == second
+
+
 def test_serve_on_slurm_downloads_the_model_before_submitting(run, hub, files, monkeypatch):
     commit = hub.commit("team/small", files)
     before_submission = []

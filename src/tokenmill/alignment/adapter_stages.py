@@ -40,7 +40,7 @@ _MODULES: dict[str, Literal["embed", "head"]] = {EMBED: "embed", HEAD: "head"}
 
 @dataclass(frozen=True, kw_only=True)
 class LoraStage:
-    """What one LoRA training has changed in the model that it started from."""
+    """The changes of one LoRA training to the model that it started from."""
 
     base: Checkpoint
     factors: Factors
