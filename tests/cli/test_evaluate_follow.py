@@ -1,7 +1,11 @@
 """``tokenmill evaluate --follow`` on a pretraining that keeps only its newest checkpoint."""
 
+import contextlib
+import getpass
 import json
+import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -11,9 +15,10 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from tokenmill import storage
 from tokenmill.api import following
 from tokenmill.api.evaluation_results import ranked_models
-from tokenmill.api.followed_checkpoints import find_baselines
+from tokenmill.api.followed_checkpoints import FollowedTraining, find_baselines
 from tokenmill.cli import app
 from tokenmill.cli.dashboard.charts import ChartSource
 from tokenmill.cli.dashboard.open_run import OpenRun
@@ -67,6 +72,16 @@ class Pace:
             time.sleep(0.1)
 """
 """A callback that holds the training at each odd step until the test lets it pass."""
+SLOW_JUDGE = """
+import pathlib, time
+
+def length(prompts, completions, **columns):
+    pathlib.Path({folder!r}, "scoring").touch()
+    while not pathlib.Path({folder!r}, "may-score").exists():
+        time.sleep(0.1)
+    return [float(len(completion)) for completion in completions]
+"""
+"""A judge that holds the evaluation until the test lets it pass."""
 
 
 def invoke(line, code=0):
@@ -160,6 +175,40 @@ def test_every_checkpoint_is_held_until_scored_although_the_follower_was_killed(
     ]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [False, True], ids=["undisturbed", "killed"])
+def test_evaluation_that_is_slower_than_the_training_scores_every_checkpoint(prepared, is_killed):
+    Path("pace.py").write_text(PACE)
+    Path("slow.py").write_text(SLOW_JUDGE.format(folder=str(Path.cwd())))
+    write_lines("questions.jsonl", [{"prompt": "the cat", "completion": "sat"}])
+    tasks = "--tasks sample.jsonl,questions.jsonl --judge slow.py:length --no-chat --max-new-tokens 4"
+    options = f"{tasks} --shards 2 --device cpu --executor local"
+    follow = f"evaluate model --follow {options} --run-dir scores"
+    pace = f'train.callbacks=[{{"kind":"pace.Pace","folder":"{Path.cwd()}"}}]'
+    Path("pass-1").touch()
+    train = f"run train.yaml --save-total-limit 1 --set {pace} --executor local --run-dir model"
+    with running_command(train) as training:
+        wait_until(lambda: any(Path("model/jobs").glob("train-*/progress/step-000002/index.json")))
+        with running_command(follow) as follower:
+            # The training ends while the evaluation is still at its first checkpoint.
+            wait_until(Path("scoring").exists)
+            for step in (3, 5, 7):
+                Path(f"pass-{step}").touch()
+            assert training.wait() == 0
+            assert list_checkpoints() == [2, 4, 6, 8]
+            assert not read_scores("scores")
+            if is_killed:
+                follower.kill()
+            Path("may-score").touch()
+            assert follower.wait() == (-signal.SIGKILL if is_killed else 0)
+    if is_killed:
+        run_command("resume", "scores")
+
+    run_command(*f"evaluate {prepared}/whole@all {options} --run-dir expected".split())
+    assert list(read_scores("scores")) == [2, 4, 6, 8]
+    assert read_scores("scores") == read_scores("expected")
+
+
 def test_follower_refuses_to_lose_scores_and_releases_checkpoints_when_cancelled(killed_follower):
     assert "scored checkpoints with other options" in invoke(f"{FOLLOW} --limit 1", code=1)
     assert "nothing scores them" in " ".join(CliRunner().invoke(app, ["status", "scores"]).output.split())
@@ -168,6 +217,95 @@ def test_follower_refuses_to_lose_scores_and_releases_checkpoints_when_cancelled
     assert list_checkpoints() == [8]
     Path("sample.jsonl").write_text('{"text": "another text"}\n')
     assert "have changed since the earlier checkpoints" in invoke("resume scores", code=1)
+
+
+def test_checkpoints_of_a_training_that_continues_with_a_new_source_wait_for_its_ended_follower():
+    invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")
+    invoke(FOLLOW)
+    recipe = yaml.safe_load(Path("train.yaml").read_text())
+    write_lines("more.jsonl", [{"text": f"{n} {TEXTS[n % 3]} again"} for n in range(300)])
+    recipe["inputs"]["more"] = "more.jsonl"
+    jobs = recipe["jobs"]
+    jobs["extra"] = {**jobs["tokens"], "inputs": {"documents": "more", "tokenizer": "tokenizer.tokenizer"}}
+    jobs["train"]["inputs"]["extra"] = "extra.train"
+    jobs["train"]["config"]["mixture"] = {"tokens": 1, "extra": 1}
+    Path("train.yaml").write_text(yaml.safe_dump(recipe, sort_keys=False))
+
+    advice = f"`tokenmill resume {Path('scores').absolute()}`"
+    assert advice in invoke("resume model --recipe train.yaml")
+    assert advice in invoke("status model")
+    invoke("resume scores")
+    assert list(read_scores("scores")) == [2, 4, 6, 8]
+    assert advice not in invoke("status model")
+
+
+def test_cancelling_an_ended_follower_releases_the_checkpoints_of_a_stopped_training():
+    invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")
+    invoke(FOLLOW)
+    assert "cancelled: follow" in invoke("cancel scores")
+    assert "not scored" not in invoke("resume model")
+    assert list_checkpoints() == [8]
+
+
+@pytest.mark.parametrize("mode", ["--dry-run", ""])
+def test_rows_that_do_not_suit_the_model_are_refused_before_its_first_checkpoint(prepared, monkeypatch, mode):
+    monkeypatch.setattr(FollowedTraining, "list_models", lambda _: {})
+    monkeypatch.setattr(following.RunFollower, "_have_ended", lambda *_: False)
+    write_lines("long.jsonl", [{"prompt": "the cat sat " * 50, "completion": "on"}])
+    command = f"evaluate {prepared}/whole --follow --tasks long.jsonl --max-new-tokens 4 -o scores {mode}"
+    assert "has no chat template" in invoke(command, code=1)
+    assert "context is too short for long" in invoke(f"{command} --no-chat", code=1)
+    assert not Path("scores").exists()
+    assert "not checked" not in invoke(f"evaluate {prepared}/whole --follow {TASKS} --dry-run")
+
+
+def test_follower_starts_one_task_for_a_few_documents(fake_slurm):
+    invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")
+    Path("site.yaml").write_text("poll_seconds: 0.2\nsettle_seconds: 0.2\n")
+    invoke("evaluate model --follow --tasks items.jsonl,sample.jsonl --device cpu --site site.yaml -o scores")
+    [script] = Path("scores/jobs").glob("evaluate-*/submissions/*/*.sbatch")
+    assert "--array=0-0" in script.read_text()
+
+
+def test_status_shows_the_error_of_a_controller_until_another_is_submitted(
+    killed_follower, fake_slurm, monkeypatch
+):
+    def record_controller(token):
+        intent = {
+            "kind": "gate",
+            "name": f"scores.gate-{token}-c0",
+            "owner": getpass.getuser(),
+            "cluster": "",
+        }
+        storage.write_atomic(f"scores/controllers/{token}/intent.json", storage.dump_json(intent))
+
+    record_controller("aaaaaaaa")
+    os.utime("scores/controllers/aaaaaaaa/intent.json", (1, 1))
+    invoke("resume model")
+    Path("sample.jsonl").write_text('{"text": "another text"}\n')
+    monkeypatch.setenv("SLURM_JOB_NAME", "scores.gate-aaaaaaaa-c0")
+    invoke("drive scores", code=1)
+    assert "ended with an error: the items or the tokenizer have changed" in invoke("status scores")
+    os.utime("scores/controllers/aaaaaaaa/error.txt", (2, 2))
+    record_controller("bbbbbbbb")
+    assert "ended with an error" not in invoke("status scores")
+
+
+@pytest.mark.parametrize(
+    "recipe", ["train.yaml", "sft --model {}/whole --data chat.jsonl --chat-template plain --max-length 32"]
+)
+def test_memory_below_that_of_the_process_is_not_shown_as_negative(prepared, recipe):
+    write_lines("chat.jsonl", [{"prompt": f"the cat {n}", "completion": "sat"} for n in range(40)])
+    text = invoke(f"run {recipe.format(prepared)} --mem 100M --dry-run")
+    assert "GiB of its process: raise --mem" in text
+    assert " -0." not in text
+
+
+@pytest.mark.parametrize("line", ["run sft --lr 0.1", "run sft --lora", "evaluate model --follow"])
+def test_space_after_a_backslash_is_named(line):
+    done = CliRunner().invoke(app, [*line.split(), " "])
+    assert done.exit_code == 2
+    assert "A space follows the backslash" in done.output
 
 
 def test_evaluation_without_follow_does_not_replace_a_follower(prepared):
@@ -201,7 +339,7 @@ def test_complete_run_beside_a_training_is_scored_once_also_when_repeated(prepar
     assert list(ranked_models("scores")) == ["first", "model@2"]
     invoke("resume model")
     assert invoke(command).count("results-model_2: complete") == 1
-    assert list(ranked_models("scores")) == ["first", "model@2", "model@8"]
+    assert list(ranked_models("scores")) == ["first", "model@2", "model@4", "model@6", "model@8"]
     assert ranked_models("scores")["first"]["model"]["step"] == 8
     assert find_baselines({"base": str(prepared / "whole"), "model": "model"}, None) == ["base"]
     assert find_baselines({"base": f"{prepared}/whole@all", "model": "model@all"}, None) == []
@@ -264,6 +402,15 @@ def test_detached_follower_sleeps_in_the_queue_and_survives_a_killed_gate(prepar
 
 def run_command(*words):
     subprocess.run([sys.executable, "-m", "tokenmill.cli", *words], check=True)
+
+
+@contextlib.contextmanager
+def running_command(line):
+    with subprocess.Popen([sys.executable, "-m", "tokenmill.cli", *line.split()]) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 def wait_until(condition):

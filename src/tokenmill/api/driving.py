@@ -67,6 +67,7 @@ from tokenmill.api.run_notices import (
     print_outlook,
     print_stops,
     warn_of_fabric_settings,
+    warn_of_paused_evaluations,
     warn_of_stale_modules,
 )
 from tokenmill.api.run_secrets import with_secrets
@@ -353,6 +354,7 @@ def _start_run(
     if run.file or run.is_recorded:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     warn_of_fabric_settings(loaded, run_dir, executor)
+    warn_of_paused_evaluations(loaded, run_dir)
     admission_options = replace(
         manner.build_admission_options(placement),
         is_smoke_test=manner.smoke_test or run.is_smoke_test,

@@ -16,10 +16,12 @@ from tokenmill.evaluation.following import FollowedModel, FollowingState
 from tokenmill.executors.frozen.snapshot import has_other_release
 from tokenmill.executors.references.checkpoint_names import ALL, can_be_model
 from tokenmill.inference.named_weights import OutputName, parse_weights_name
+from tokenmill.recipes.preflight import facts_of
 from tokenmill.run_folder.files.paths import has_manifest, is_job, locate_run_file, parse_job_path
 from tokenmill.run_folder.history import TrainingHistory
-from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.lineage import is_training
+from tokenmill.run_folder.originals import find_inherited_tokenizer
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.subscriptions import (
     CheckpointScores,
@@ -131,6 +133,27 @@ class FollowedTraining:
             return {}
         return dict(JobFolder(source.folder).job.config.get("columns") or {})
 
+    def predict_model(self) -> tuple[str, int]:
+        """Return the tokenizer's path and the context length that the checkpoints will have.
+
+        They are "" and 0 where they depend on a job that is not complete.
+        """
+        folder = self._history.folder
+        sources = folder.sources
+        is_ready = {
+            name: not source.folder or has_manifest(source.folder) for name, source in sources.items()
+        }
+        tokenizer = find_inherited_tokenizer(folder) if all(is_ready.values()) else ""
+        if folder.job.kind.role == "pretraining":
+            return tokenizer, 0 if "size" in sources else folder.job.config.get("seq_len", 0)
+        if not is_ready.get("checkpoint"):
+            return tokenizer, 0
+        try:  # a fine-tuning keeps the context length of its model
+            files = input_files(sources["checkpoint"], "checkpoint")
+            return tokenizer, facts_of(files, (), self.name).context_tokens
+        except TokenmillError:  # the model may have been deleted since the training has read it
+            return tokenizer, 0
+
     def list_models(self) -> dict[str, FollowedModel]:
         """Return the checkpoints that ``RUN@all`` names now, by their names in the table of scores."""
         return {
@@ -182,8 +205,18 @@ class FollowedTraining:
         if subscription.until:
             self._write(replace(subscription, until=0.0))
 
-    def publish(self, scored: Mapping[FollowedModel, Mapping[str, float]], *, is_following: bool) -> None:
-        """Release the scored checkpoints, and store their scores for the training's curves."""
+    def publish(
+        self,
+        scored: Mapping[FollowedModel, Mapping[str, float]],
+        *,
+        is_following: bool,
+        has_ended: bool = False,
+    ) -> None:
+        """Release the scored checkpoints, and store their scores for the training's curves.
+
+        ``has_ended`` says that the evaluation ends because no training runs any more.
+        """
+        is_paused = has_ended and not self.is_complete
         own_scored = {model: values for model, values in scored.items() if model.training == self.name}
         unscored_steps = {model.step for model in self.list_models().values() if model not in own_scored}
         checkpoints = [saved for saved in self._history.own_checkpoints if saved.step not in unscored_steps]
@@ -191,7 +224,8 @@ class FollowedTraining:
         subscription = replace(
             earlier,
             until=0.0,
-            is_following=is_following,
+            is_following=is_following or is_paused,
+            is_paused=is_paused,
             can_wake=self._can_wake(),
             seen=tuple(identify_checkpoint(saved.url) for saved in checkpoints),
             scores=tuple(

@@ -25,6 +25,7 @@ from tokenmill import recipes, storage
 from tokenmill.api.evaluation_models import build_values, name_inputs, name_models
 from tokenmill.api.evaluation_results import list_ranked_files, read_result
 from tokenmill.api.followed_checkpoints import FollowedTraining, find_baselines, find_trainings
+from tokenmill.api.options import print_warning
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.subscribers import is_active
 from tokenmill.config.values import Place, build, plain
@@ -87,7 +88,7 @@ class RunFollower:
                 training.reserve()
             first_round = self.plan_round(_with_config(recipe, job, config), is_dry_run=is_dry_run)
             if len(first_round.jobs) == 1:
-                _fetch_benchmarks(job, config, self._open_trainings(config.state)[0].read_columns())
+                _check_in_advance(job, config, self._open_trainings(config.state))
             yield first_round
         finally:
             for training in trainings:
@@ -282,7 +283,8 @@ class RunFollower:
     def _publish(self, state: FollowingState) -> None:
         scores = self._read_scores(state)
         for training in self._open_trainings(state):
-            training.publish(scores, is_following=not state.has_ended and self.is_following())
+            is_following = not state.has_ended and self.is_following()
+            training.publish(scores, is_following=is_following, has_ended=state.has_ended)
         self._published = set(scores)
 
 
@@ -357,11 +359,35 @@ def _build_section(config: FollowingConfig) -> dict[str, Any]:
     return section if section.get("suite") or section.get("tasks") else section | {"suite": DEFAULT}
 
 
-def _fetch_benchmarks(following: Job, config: FollowingConfig, trained_columns: Mapping[str, str]) -> None:
-    """Check the options and download the benchmarks before the first checkpoint exists.
+def _check_in_advance(following: Job, config: FollowingConfig, trainings: Sequence[FollowedTraining]) -> None:
+    """Check the options and the rows, and download the benchmarks, before the first checkpoint exists.
 
-    The first round may be planned on a compute node, which may have no internet.
+    The first round may be planned on a compute node, where nobody sees an error and there may be no internet.
     """
+    # The members of a sweep usually share their tokenizer and context length, and are then checked once.
+    training_by_model = {training.predict_model(): training for training in reversed(trainings)}
+    for (own_tokenizer, context_tokens), training in training_by_model.items():
+        tokenizer = config.tokenizer or own_tokenizer
+        section = _build_section(config)
+        section["context"] = section.get("context") or context_tokens
+        _load_for_stand_in(following, config, section, training, tokenizer)
+        if not (tokenizer and section["context"]):
+            print_warning(
+                f"not checked: whether the rows fit the context and the chat template of {training.name}, "
+                "since its inputs are not ready. If they do not, `tokenmill status` of this evaluation says "
+                "so after the first checkpoint"
+            )
+
+
+def _load_for_stand_in(
+    following: Job,
+    config: FollowingConfig,
+    section: Mapping[str, Any],
+    training: FollowedTraining,
+    tokenizer: str,
+) -> None:
+    """Load the scoring jobs of a checkpoint that does not exist yet. ``tokenizer`` is "" if it is unknown."""
+    trained_columns = training.read_columns()
 
     def load(section: Mapping[str, Any]) -> None:
         values = build_values({}, section)
@@ -369,17 +395,19 @@ def _fetch_benchmarks(following: Job, config: FollowingConfig, trained_columns: 
         name = following.name
         values.mapping["jobs"] = {name: {"entry": following.entry, "config": {"models": list(STAND_IN)}}}
         model = {"checkpoint": f"{name}.checkpoint", "tokenizer": f"{name}.tokenizer"}
-        values.mapping["benchmarks"]["models"] = {"checkpoint": model}
+        if tokenizer:
+            values.mapping["inputs"]["tokenizer"] = tokenizer
+            model["tokenizer"] = "tokenizer"
+        values.mapping["benchmarks"]["models"] = {training.name: model}
         recipe_of_values(values, parse_overrides(config.overrides))
 
-    section = _build_section(config)
     try:
         load(section)
     except (ConfigError, InputError):
         if not trained_columns:
             raise
         # A checkpoint will bring the columns of its training, which the user's rows may have too.
-        load(section | {"columns": {**trained_columns, **(section.get("columns") or {})}})
+        load({**section, "columns": {**trained_columns, **(section.get("columns") or {})}})
 
 
 def _load_scoring_jobs(

@@ -3,6 +3,7 @@
 ``api.driving`` calls most of these functions in turn. They print to stderr.
 """
 
+import contextlib
 import shlex
 import sys
 from collections.abc import Mapping
@@ -13,7 +14,7 @@ from tokenmill.api.options import (
     stdout_to_stderr,
 )
 from tokenmill.api.placement import site_of
-from tokenmill.errors import ConfigError, FixScope
+from tokenmill.errors import ConfigError, FixScope, TokenmillError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.launch import Executor
@@ -21,8 +22,10 @@ from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.references.task_limit import describe_task_limits
 from tokenmill.executors.sites import fabric_settings
 from tokenmill.operations.planning.budget import print_budget
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.subscriptions import describe_paused_evaluations
 
 
 def announce_dependency(dependency: str | None, executor: Executor, *, detach: bool) -> None:
@@ -73,6 +76,15 @@ def warn_of_fabric_settings(recipe: Recipe, run_dir: str, executor: Executor) ->
             recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues
         )
     fabric_settings.warn_of_lost(run_dir, site_of(executor))
+
+
+def warn_of_paused_evaluations(recipe: Recipe, run_dir: str) -> None:
+    """Warn about the evaluations that followed a training of this run until it stopped."""
+    if not (any(job.kind.is_training for job in recipe.jobs) and is_run(run_dir)):
+        return
+    with contextlib.suppress(TokenmillError):  # the driver reports a damaged run, or repairs it
+        for line in describe_paused_evaluations(folders_of(run_dir).values()):
+            print(f"warning: {line}", file=sys.stderr)
 
 
 def print_stops(recipe: Recipe, run_dir: str) -> None:

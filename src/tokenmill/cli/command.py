@@ -10,6 +10,7 @@ things:
 
 import contextlib
 import inspect
+import itertools
 import os
 import sys
 import traceback
@@ -46,6 +47,8 @@ They may use code from another account's run, which ``confirm_run`` asks about.
 """
 _COMMANDS_WITHOUT_SBATCH = ("cancel", "explain", "gc", "nodes")
 """Commands without sbatch's options. Otherwise ``cancel --partition NAME`` would look like a filter."""
+_COMMANDS_WITHOUT_TEXT = ("evaluate", "export", "fetch", "plan", "repeat", "resume", "run", "serve")
+"""Commands of launchers whose arguments are never a mere space, as a prompt or a user's command may be."""
 _SBATCH_OPTIONS = (
     "account",
     "partition",
@@ -104,11 +107,39 @@ class TokenmillCommand(TyperCommand):
         """Return the options that take one value and were given several."""
         return line.list_repeated()
 
+    def _explain_lone_space(self, ctx: Any, args: list[str]) -> str:
+        """Return the error text for the word that a shell makes of a backslash and a space, or ""."""
+        if self.full_name not in _COMMANDS_WITHOUT_TEXT:
+            return ""
+        for before, word in itertools.pairwise([self.full_name, *args]):
+            if word == "--":
+                break
+            if word in (" ", "\t", " #") and not self._may_take_value(ctx, before):
+                return (
+                    "A space follows the backslash at the end of a line, so the command does not continue on "
+                    "the next line. Remove everything after that backslash."
+                )
+        return ""
+
+    def _may_take_value(self, ctx: Any, word: str) -> bool:
+        """Return whether a word is an option that is not known to be a switch."""
+        from tokenmill.recipes.flags import standard  # deferred: few commands need the recipes' flags
+
+        if not word.startswith("-") or "=" in word:
+            return False
+        for parameter in self.get_params(ctx):
+            if word in (*parameter.opts, *parameter.secondary_opts):
+                return not getattr(parameter, "is_flag", False)
+        flag = standard.ALL_OPTIONS.get(standard.find_standard_name(word.lstrip("-")))
+        return flag is None or bool(flag.metavar)
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Validate the arguments, rewrite aliases to the declared option names, and parse the result."""
         if not ctx.info_name and ctx.parent:  # a group's default command takes its place in the usage line
             ctx.info_name = ctx.parent.info_name
             ctx.parent = ctx.parent.parent
+        if problem := self._explain_lone_space(ctx, args):
+            refuse_usage(ctx, problem)
         line = self.read_line(ctx, args)
         ctx.meta[_LINE_KEY] = line
         if line.has("--help", "-h"):

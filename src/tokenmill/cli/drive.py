@@ -5,6 +5,7 @@ its batch script runs this command. A controller of the kind ``job`` drives the 
 time limit. A ``gate`` submits what it can and exits. Either kind then submits its successor.
 """
 
+import contextlib
 import signal
 import time
 from types import FrameType
@@ -16,21 +17,30 @@ from tokenmill import recipes
 from tokenmill.api.driving import DriverArguments, drive_run, leave_run
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.options import ControllerOption, Output
-from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, site_of, use_frozen_code
+from tokenmill.api.placement import (
+    PlacementOptions,
+    load_placement,
+    make_executor,
+    redactor_of,
+    site_of,
+    use_frozen_code,
+)
 from tokenmill.api.run_secrets import with_secrets
 from tokenmill.backends.controllers import check_kind, hand_over, with_standby
 from tokenmill.base.environment import variable
 from tokenmill.cli.command import RunArgument, command
-from tokenmill.errors import IdentityError
+from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.driver_lock import OutdatedPlanError
 from tokenmill.executors.control.polling import DriverScope
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.sites.fabric_settings import warn_of_lost
 from tokenmill.executors.waiting.episodes import forget_refusals
+from tokenmill.operations.controller_status import record_controller_error
 from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.reading import driver_of, read_run
+from tokenmill.run_folder.secrets.streams import clean_text
 
 
 @command
@@ -53,8 +63,18 @@ def drive(
     Controller jobs run this command. You usually want `tokenmill resume`.
     """
     confirm_run(run_dir)
-    with use_repeated_modules(run_dir):
-        _drive(run_dir, controller, detach=detach, typed_placement=placement, telling=telling, output=output)
+    try:
+        with use_repeated_modules(run_dir):
+            _drive(
+                run_dir, controller, detach=detach, typed_placement=placement, telling=telling, output=output
+            )
+    except Exception as error:
+        # Nobody reads a controller's log, so the error is saved for `tokenmill status`.
+        text = str(error) if isinstance(error, TokenmillError) else f"{type(error).__name__}: {error}"
+        with contextlib.suppress(TokenmillError, OSError):  # failing storage must not hide the first error
+            text = clean_text(redactor_of(run_dir).text(text))
+            record_controller_error(run_dir, variable("SLURM_JOB_NAME"), text)
+        raise
 
 
 def _drive(

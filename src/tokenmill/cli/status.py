@@ -29,7 +29,7 @@ from tokenmill.operations.checkpoint_list import (
     print_histories,
     print_superseded,
 )
-from tokenmill.operations.controller_status import controller_label, find_controller
+from tokenmill.operations.controller_status import controller_label, find_controller, read_controller_error
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.progress import progress
@@ -42,6 +42,7 @@ from tokenmill.operations.training_labels import collect_events
 from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.reading import driver_of, folders_of
+from tokenmill.run_folder.subscriptions import describe_paused_evaluations
 from tokenmill.storage.names import RUN_JSON
 
 _WATCH_SECONDS = 2.0
@@ -183,6 +184,8 @@ def _show_run(run_dir: str, prometheus: str, output: Output, job: str, *, watch:
     job_states = {view.status.name: view.status.state for view in views}
     run_state = state_of_run(run_dir, job_states, driven=has_driver)
     controller = None if run_state == "complete" else find_controller(watcher.queue)
+    has_no_controller = controller is not None and controller.state == "none" and not has_driver
+    controller_error = read_controller_error(run_dir) if has_no_controller else ""
     usage = asdict(total([view.usage for view in views]))
     eta = estimate_run(views) if run_state == "running" else RunEta()
     views = _select_views(views, job)
@@ -195,6 +198,9 @@ def _show_run(run_dir: str, prometheus: str, output: Output, job: str, *, watch:
         "usage": usage,
         "jobs": [plain(view) for view in views],
     }
+
+    if controller_error:
+        value["controller_error"] = controller_error
 
     # --quiet without --json prints only a state, so the details are not read.
     shows_details = output.json or not output.quiet
@@ -215,10 +221,14 @@ def _show_run(run_dir: str, prometheus: str, output: Output, job: str, *, watch:
             print(f"whole run: {eta.label}")
         if controller:
             print(f"controller: {controller_label(controller)}")
+        if controller_error:
+            print(f"the last controller ended with an error: {controller_error}")
         print_bill(bill)
         print_trainings(views)
         for name, changes in list_changes_of_run(run_dir, job).items():
             print_changes(name, changes)
+        for line in describe_paused_evaluations(folders_of(run_dir, job).values()):
+            print(line)
         print_superseded(superseded)
         print_events(events)
         if sweep:

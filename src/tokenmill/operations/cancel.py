@@ -101,7 +101,8 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
     except StorageError:  # an owner whose quota is full must still be able to free the nodes
         cancellation.stop()
         raise
-    end_subscriptions(incomplete.values())
+    # A complete job may hold checkpoints too, if the training that it followed had only stopped.
+    released = end_subscriptions(folders.values())
     if executor is not None:
         _cancel_launches(run_url, executor, cancelled_folders)
     cancellation.stop()
@@ -114,7 +115,7 @@ def cancel(run_url: str, executor: Executor | None = None, job: str | None = Non
     # their scheduler.
     for folder in replaced_folders:
         abandon(folder, folder.launch_order()[-1])
-    return list(incomplete)
+    return list(dict.fromkeys([*incomplete, *released]))
 
 
 def end_tasks(run_url: str, executor: Executor | None = None) -> None:

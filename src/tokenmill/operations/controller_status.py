@@ -8,7 +8,10 @@ user's own batch job, which takes the place of a controller.
 from dataclasses import dataclass
 from typing import Literal
 
-from tokenmill.executors.waiting.submissions import QueueAnswer, list_launcher_jobs
+from tokenmill import storage
+from tokenmill.executors.waiting.submissions import QueueAnswer, controllers_of, list_launcher_jobs
+
+_ERROR_NAME = "error.txt"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,6 +77,24 @@ def _find_submitted_controller(queue: QueueAnswer) -> ControllerStatus | None:
         reason="" if job.is_running else reason,
         standby_job_id=standbys[0] if standbys else "",
     )
+
+
+def record_controller_error(run_url: str, job_name: str, text: str) -> None:
+    """Save the error that ends the SLURM job ``job_name``, if that job is a controller of the run."""
+    for controller in controllers_of(run_url):
+        if controller.token in job_name:
+            url = storage.join(run_url, "controllers", controller.token, _ERROR_NAME)
+            storage.write_atomic(url, text.encode(errors="backslashreplace"))
+
+
+def read_controller_error(run_url: str) -> str:
+    """Return the error that has ended a controller, or "" if there is none or another was submitted since."""
+    folders = [storage.join(run_url, "controllers", job.token) for job in controllers_of(run_url)]
+    urls = [storage.join(folder, name) for name in (_ERROR_NAME, "intent.json") for folder in folders]
+    newest = max(
+        filter(storage.exists, urls), key=lambda url: storage.read_modification_time(url) or 0, default=""
+    )
+    return storage.read_text(newest) if newest.endswith(_ERROR_NAME) else ""
 
 
 def controller_label(controller: ControllerStatus) -> str:

@@ -163,7 +163,11 @@ def _drop_replaced_by_scorecard(
     evaluation_jobs = direct_parents | _list_parents(report, direct_parents)
 
     def is_replaced(table: Mapping[str, Any]) -> bool:
-        if is_warning(table) or table["title"] in (_SCORECARD_TITLE, SCORES_NOTE_TITLE):
+        if (
+            is_warning(table)
+            or table["title"].startswith(_SCORECARD_TITLE)
+            or table["title"] == SCORES_NOTE_TITLE
+        ):
             return False
         if table["title"].startswith(CONFUSIONS_TITLE):
             return False
@@ -238,7 +242,7 @@ def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> No
     _print_repeated_sources(report)
     for figure in results:
         # Tables of scores are printed in full, so that no model is cut off.
-        if figure["title"] in (_SCORECARD_TITLE, CLEAN_SCORES_TITLE):
+        if figure["title"].startswith(_SCORECARD_TITLE) or figure["title"] == CLEAN_SCORES_TITLE:
             print_heading(figure["title"])
             print_table(figure["columns"], figure["rows"])
         elif figure["kind"] == "table" and figure["title"].startswith(HITS_TITLE):

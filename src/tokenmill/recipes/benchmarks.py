@@ -35,7 +35,7 @@ from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import REPLY, REWARD, make_whole_files
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
-from tokenmill.evaluation.tasks.own_files import TaskKinds, check_task_files, sort_task_files
+from tokenmill.evaluation.tasks.own_files import TaskKinds, check_task_files, list_pieces, sort_task_files
 from tokenmill.evaluation.tasks.suites import SUITES, Suite
 from tokenmill.evaluation.tasks.texts import PERPLEXITY
 from tokenmill.recipes import stored_answer_jobs
@@ -69,6 +69,8 @@ _SHARD_ITEMS = 256
 """The number of items per shard. Fewer items are not worth loading a model for."""
 _SHARD_PROBLEMS = 32
 """The number of items per shard if the answers are generated, which takes longer."""
+_TASK_TEXT_BYTES = 64_000
+"""The stored bytes of documents that are worth a task, about as much text as the items of a shard have."""
 _TEMPERATURE = 0.6
 """The sampling temperature for several samples per problem, unless the suite or the user sets one."""
 _MEMORY_BYTES = 4_000_000_000
@@ -436,7 +438,7 @@ class Benchmarking:
                     "mode": "count",
                     "count": self._num_shards(len(self._files.items + self._files.texts)),
                 },
-                "resources": self._resources(name),
+                "resources": self._limit_tasks(self._resources(name)),
             }
         else:  # one task keeps a server busy, and needs no GPU
             endpoint = {"api": self._choose_api(name), **model.endpoint}
@@ -580,6 +582,21 @@ class Benchmarking:
             useful_shards = self._options.limit * num_tasks / _SHARD_ITEMS
         # Without counted items and without a limit, useful_shards is 0, and the maximum is used.
         return self._options.shards or min(math.ceil(useful_shards) or MAX_SHARDS, MAX_SHARDS)
+
+    def _limit_tasks(self, resources: dict[str, Any]) -> dict[str, Any]:
+        """Return a scoring job's resources, with fewer tasks than shards if its documents are few.
+
+        The number of shards cannot shrink instead, since it is part of the identity of existing jobs.
+        """
+        kinds = self._task_kinds
+        if self._options.shards or kinds.has_benchmarks or not kinds.has_texts:
+            return resources
+        text_bytes = sum(piece.num_bytes for piece in list_pieces(self._files.texts))
+        useful_tasks = kinds.num_choices / _SHARD_ITEMS + kinds.num_problems / _SHARD_PROBLEMS
+        num_tasks = math.ceil(useful_tasks + text_bytes / _TASK_TEXT_BYTES)
+        max_tasks = resources.get("tasks") or MAX_SHARDS
+        is_fewer = isinstance(max_tasks, int) and 0 < num_tasks < min(max_tasks, MAX_SHARDS)
+        return resources | {"tasks": num_tasks} if is_fewer else resources
 
     def _resources(self, name: str) -> dict[str, Any]:
         """Return the resources of a job that runs the model ``name``.

@@ -13,6 +13,7 @@ runs. The files are outside the job's folder, since a training gets a new folder
 import contextlib
 import hashlib
 import os
+import shlex
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
@@ -21,7 +22,7 @@ from tokenmill import storage
 from tokenmill.config.values import build
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
-from tokenmill.run_folder.files.paths import has_manifest, is_run, split_job_url
+from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run, split_job_url
 from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.ledger import JobFolder
@@ -57,6 +58,11 @@ class Subscription:
     """A time until which the subscription holds checkpoints although the evaluation's run does not exist."""
     is_following: bool = False
     """Whether the evaluation follows, for a training that cannot see the evaluation's run."""
+    is_paused: bool = False
+    """Whether the evaluation has ended because the training had stopped before its last step.
+
+    If the training continues, its new checkpoints are held until the evaluation is resumed or cancelled.
+    """
     can_wake: bool = False
     """Whether the training's tasks can start a SLURM job of the evaluation."""
     seen: tuple[str, ...] = ()
@@ -72,7 +78,7 @@ class Subscription:
             return True
         if not is_run(self.evaluation):
             return self.is_following
-        following = find_open_following(self.evaluation)
+        following = (find_following if self.is_paused else find_open_following)(self.evaluation)
         return following is not None and self.training in list_followed(following)
 
 
@@ -127,16 +133,29 @@ def write_subscription(url: str, subscription: Subscription) -> None:
     storage.write_atomic(url, storage.dump_json(asdict(subscription)))
 
 
-def end_subscriptions(folders: Iterable[JobFolder]) -> None:
-    """Record in the followed trainings' runs that these jobs were cancelled."""
+def end_subscriptions(folders: Iterable[JobFolder]) -> list[str]:
+    """Record in the followed trainings' runs that these jobs were cancelled.
+
+    Returns the names of the jobs whose subscriptions had not ended yet.
+    """
+    names = []
     for folder in folders:
         # A failure only keeps checkpoints for longer, so it must not prevent the cancellation.
         with contextlib.suppress(TokenmillError, OSError):
             if folder.job.kind.role != FOLLOWING_ROLE:
                 continue
-            for place in list_followed(folder):
-                training_run, _, job = place.rpartition(":")
-                _end_subscription(locate_subscription(training_run, job, folder.run_url))
+            if _end_subscriptions_of(folder):
+                names.append(folder.job.name)
+    return names
+
+
+def _end_subscriptions_of(following: JobFolder) -> bool:
+    """End the subscriptions of one job, and return whether any had not ended yet."""
+    was_open = False
+    for place in list_followed(following):
+        training_run, _, job = place.rpartition(":")
+        was_open |= _end_subscription(locate_subscription(training_run, job, following.run_url))
+    return was_open
 
 
 def end_deleted_subscriptions(job_url: str) -> None:
@@ -147,9 +166,31 @@ def end_deleted_subscriptions(job_url: str) -> None:
                 _end_subscription(url)
 
 
-def _end_subscription(url: str) -> None:
-    if storage.exists(url):  # a finished, read-only run has no subscription
-        write_subscription(url, replace(read_subscription(url), is_following=False))
+def _end_subscription(url: str) -> bool:
+    """End a subscription, and return whether it had not ended yet."""
+    if not storage.exists(url):  # a finished, read-only run has no subscription
+        return False
+    subscription = read_subscription(url)
+    write_subscription(url, replace(subscription, is_following=False, is_paused=False))
+    return subscription.is_following
+
+
+def describe_paused_evaluations(folders: Iterable[JobFolder]) -> list[str]:
+    """Say what to type for each evaluation that has ended when one of these jobs had stopped."""
+    evaluations = []
+    trainings = [folder for folder in folders if is_job(folder.url) and folder.job.kind.is_training]
+    urls = [url for folder in trainings for url in list_subscriptions(folder.url)]
+    for url in urls:
+        with contextlib.suppress(TokenmillError):  # the evaluation rewrites a damaged file
+            subscription = read_subscription(url)
+            if subscription.is_paused and subscription.is_in_force():
+                evaluations.append(shlex.quote(subscription.evaluation))
+    return [
+        f"the evaluation {run} ended when this training stopped, so new checkpoints are held but not scored. "
+        f"Once the training continues, score them with `tokenmill resume {run}`, or release them with "
+        f"`tokenmill cancel {run}`"
+        for run in dict.fromkeys(evaluations)
+    ]
 
 
 def list_subscriptions(job_url: str) -> list[str]:

@@ -157,6 +157,9 @@ def test_lines_that_have_no_effect_are_named(cluster):
         ("-N2", "srun --label \\\n  tokenmill run sft", "once for each task"),
         ("-N2", "srun -N1 -n1 tokenmill run sft  # not: srun tokenmill run", ""),
         ("-N2", "srun -N1 tokenmill run sft", ""),
+        ("-N2", 'exec srun tokenmill "${command[@]}" llama-8b', "once for each task"),
+        ("-N2", 'srun conda run -n tokenmill "$program"', ""),
+        ("-N1", "tokenmill run sft --lr 1e-4\\ \n  --lora", "a space follows the backslash"),
         ("-N2|--ntasks-per-node=4", "srun -N1 venv/bin/tokenmill resume run", "once for each task"),
         ("-N2", "srun --container-name=tokenmill python check.py", ""),
         ("-N2", "srun conda run -n tokenmill python check.py", ""),
@@ -179,6 +182,13 @@ def test_script_that_sbatch_accepts_is_refused_if_it_cannot_be_meant(cluster, li
     refusals = "\n".join(map(str, check(memory_bytes=1).refusals))
     assert refusal in refusals
     assert bool(refusals) == bool(refusal)
+
+
+def test_dry_run_that_srun_has_started_checks_the_header_and_not_the_allocation_of_srun(cluster, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_STEP_ID", "0")
+    write("-p short -t 11", "srun tokenmill run sft")
+    assert "at most 10 min" in str(check().refusals[0])
 
 
 def test_time_in_minutes_and_seconds_gets_warnings(cluster):

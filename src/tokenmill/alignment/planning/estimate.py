@@ -133,7 +133,8 @@ def _estimate_setup(requested: Setup, request: EstimateRequest, max_tokens_key: 
     if not requested.is_gpu:
         problem = (
             f"may need {gib(fit.peak.total)} GiB on a rank with rows of the maximum length, but has "
-            f"{gib(limit)} GiB: raise --mem (resources.memory_bytes)"
+            f"{gib(max(0, limit))} GiB beside the {gib(hardware.reserved_bytes)} GiB of its process: "
+            "raise --mem (resources.memory_bytes)"
         )
         if requested.work.num_learnt and requested.parallel.recompute_kind != "full":
             problem += ", or add --gradient-checkpointing"
@@ -171,7 +172,7 @@ def _estimate(fit: Fit, request: EstimateRequest) -> JobEstimate:
         "cache_tokens": setup.cache_tokens,
         "fits": fit.fits,
         "total_bytes": fit.peak.total,
-        "limit_bytes": fit.limit_bytes,
+        "limit_bytes": max(0, fit.limit_bytes),
         "host_bytes": host_bytes_by_job.get(request.job),
         "memory": {phase: {"pp_rank": peak.pp_rank, **peak.parts} for phase, peak in fit.peaks.items()},
         "update_seconds": seconds,
@@ -193,7 +194,7 @@ def _memory_table(fit: Fit) -> EstimateTable:
         (name, *(gib(peak.parts[name]) if name in peak.parts else "" for peak in peaks)) for name in names
     ]
     rows.append(("total", *(gib(peak.total) for peak in peaks)))
-    rows.append(("available", *(gib(fit.limit_bytes) for _ in peaks)))
+    rows.append(("available", *(gib(max(0, fit.limit_bytes)) for _ in peaks)))
     title = "memory of the fullest rank if all rows have the maximum length, GiB"
     return EstimateTable(title=title, columns=("part", *fit.peaks), rows=tuple(rows))
 

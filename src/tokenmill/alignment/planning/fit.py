@@ -73,7 +73,7 @@ class Fit:
 
     def __str__(self) -> str:
         options = ", ".join([self.setup.dtype, *(f"{key}={value}" for key, value in self.options().items())])
-        return f"{options}: at most {gib(self.peak.total)} of {gib(self.limit_bytes)} GiB on a rank"
+        return f"{options}: at most {gib(self.peak.total)} of {gib(max(0, self.limit_bytes))} GiB on a rank"
 
 
 def gib(num_bytes: float) -> str:

@@ -181,8 +181,10 @@ def _report_scores(
     """Add the scorecard to a report, with its notes, confusions and warnings."""
     width = _REPORT_WIDTH if len(results) > score_table.MAX_MODELS_SIDE_BY_SIDE else None
     layout = score_table.lay_out(results, comparison, width, is_brief=config.brief)
-    for columns, cells in layout.blocks:
-        report.table(scorecard.TITLE, columns=columns, rows=cells)
+    # A report joins the rows of tables with the same title, but each block has its own columns.
+    for number, (columns, cells) in enumerate(layout.blocks, start=1):
+        title = scorecard.TITLE if number == 1 else f"{scorecard.TITLE}, part {number}"
+        report.table(title, columns=columns, rows=cells)
     notes = [config.note] if config.note else []
     notes += layout.captions
     if not config.brief:

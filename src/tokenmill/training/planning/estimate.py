@@ -196,6 +196,7 @@ class _Estimator:
         self._spec = spec
         self._hardware = hardware
         self._limit = limit
+        self._is_limited_by_request = not (is_gpu or hardware.memory_bytes)
         # The user's own layout may use all available memory. Proposals leave the same margin as ``auto``.
         self._max_proposed_bytes = MAX_SHARE * limit if is_gpu else limit
         self._requested = spec.layout(world_size, is_gpu=is_gpu)
@@ -246,7 +247,13 @@ class _Estimator:
         """Return the message for a layout that exceeds the memory limit, or "" if it fits."""
         if asked is None or asked.total_bytes <= self._limit:
             return ""
-        text = f"takes {_gib(asked.total_bytes)} GiB per rank, but only {_gib(self._limit)} GiB are available"
+        available = _gib(max(0, self._limit))
+        text = f"takes {_gib(asked.total_bytes)} GiB per rank, but only {available} GiB are available"
+        if self._is_limited_by_request:
+            text += f" beside the {_gib(self._hardware.reserved_bytes)} GiB of its process"
+            text += ": raise --mem (resources.memory_bytes)"
+            if self._limit <= 0:  # no layout can help
+                return text
         if changes:
             options = (f"{change.text} ({_gib(change.judged.total_bytes)} GiB)" for change in changes[:3])
             return f"{text}; it fits with {', or '.join(options)}"
@@ -295,7 +302,7 @@ class _Estimator:
             if any(getattr(stage.memory, part) for stage in shown)
         ]
         rows.append(("total", *(_gib(stage.memory.total) for stage in shown)))
-        rows.append(("available", *(_gib(self._limit) for _ in shown)))
+        rows.append(("available", *(_gib(max(0, self._limit)) for _ in shown)))
         rows.append(("layers", *(stage.layers for stage in shown)))
         rows.append(("microbatches in flight", *(f"{stage.peak_microbatches:g}" for stage in shown)))
         if self._requested.is_gpu and not self._requested.is_plain:
@@ -450,7 +457,7 @@ class _Estimator:
             "dp": layout.mesh.dp,
             "fits": estimate.total_bytes <= self._limit,
             "total_bytes": estimate.total_bytes,
-            "limit_bytes": self._limit,
+            "limit_bytes": max(0, self._limit),
             "memory": [
                 {
                     "pp_rank": stage.rank,

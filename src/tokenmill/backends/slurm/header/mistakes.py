@@ -14,8 +14,14 @@ from tokenmill.backends.slurm.header.request import NodeRequest
 from tokenmill.errors import ConfigError
 from tokenmill.executors.refusals import RunCheck
 
-_DRIVER = r"(?<![\w=.-])tokenmill\s+(?:run|resume|repeat|map|submit|evaluate|datatrove|fetch|drive)(?!\S)"
-"""A command that drives a run. The name alone may also be that of a container or an environment."""
+_DRIVER = (
+    r"(?<![\w=.-])(?<!-n )(?<!-name )tokenmill(?:\.cli)?\s+"
+    r"(?:run|resume|repeat|map|submit|evaluate|datatrove|fetch|drive|\"?\$\S+)(?!\S)"
+)
+"""A command that drives a run, or whose verb is in a variable.
+
+The name alone may also be that of a container or an environment.
+"""
 _DRIVER_UNDER_SRUN = re.compile(rf"^\s*(?:exec\s+)?srun\s(.*?){_DRIVER}(.*)$", re.MULTILINE)
 _DRIVER_IN_BACKGROUND = re.compile(rf"^.*{_DRIVER}.*[^&>]&\s*$", re.MULTILINE)
 _ONE_TASK = re.compile(r"(?:-n|--ntasks)[= ]*1\s")
@@ -41,6 +47,7 @@ def check_meaning(
     """
     commands = _read_commands(header.path)
     mistakes = [
+        _find_broken_continuation(header),
         _find_copies_of_srun(header, request, commands),
         _find_copies_of_array(header, commands),
         _find_abandoned_driver(header, commands),
@@ -58,6 +65,20 @@ def _read_commands(path: str) -> str:
     """Return a script without its comments, and with continued lines joined."""
     text = Path(path).read_bytes().decode(errors="replace")
     return re.sub(r"(?m)(^|\s)#.*$", "", text).replace("\\\n", " ")
+
+
+def _find_broken_continuation(header: BatchHeader) -> ConfigError | None:
+    """Find a backslash that escapes a space, where it was meant to continue the line."""
+    lines = Path(header.path).read_bytes().decode(errors="replace").split("\n")
+    for number, line in enumerate(lines, start=1):
+        if re.fullmatch(r"[^#]*(?<!\\)\\[ \t]+", line):
+            return ConfigError(
+                "a space follows the backslash, so the command does not continue on the next line",
+                where=f"{header.path}, line {number}",
+                got=line.strip(),
+                fix="remove the space at the end of this line",
+            )
+    return None
 
 
 def _find_copies_of_srun(header: BatchHeader, request: NodeRequest, commands: str) -> ConfigError | None:
