@@ -61,6 +61,10 @@ _SCHEMA_CHANGES = {
     "GenerativeConfig.properties.max_refused_share.$ref": "The option also accepts null.",
     "ExtractConfig.properties.version.x-default-else": "The extractor has only one version.",
     "ExtractConfig.properties.version.x-default-with": "The extractor has only one version.",
+    "FollowConfig": "The entry is replaced by evaluate --follow.",
+    "NgramIndexConfig.properties.document_languages": "Every script is matched without the option.",
+    "NgramIndexConfig.properties.split_by_script": "Every script is matched without the option.",
+    "PiiConfig.properties.phones.$ref": "The option also accepts null.",
     "Job.properties.former_config": "Editions are gone.",
     "ParallelConfig.properties.shard_optimizer": "The option is gone.",
 }
