@@ -70,13 +70,8 @@ _SHARD_ITEMS = 256
 """The number of items per shard. Fewer items are not worth loading a model for."""
 _SHARD_PROBLEMS = 32
 """The number of items per shard if the answers are generated, which takes longer."""
-<<<<<<< HEAD
-=======
 _TASK_TEXT_BYTES = 64_000
 """The stored bytes of documents that are worth a task, about as much text as the items of a shard have."""
-_TEMPERATURE = 0.6
-"""The sampling temperature for several samples per problem, unless the suite or the user sets one."""
->>>>>>> next
 _MEMORY_BYTES = 4_000_000_000
 """The memory that a task needs in addition to its model's weights."""
 _JobsByModel = Mapping[str, Sequence[str]]
