@@ -259,12 +259,73 @@ def test_rows_that_do_not_suit_the_model_are_refused_before_its_first_checkpoint
     assert "not checked" not in invoke(f"evaluate {prepared}/whole --follow {TASKS} --dry-run")
 
 
-def test_follower_starts_one_task_for_a_few_documents(fake_slurm):
+def start_training(job, **inputs):
+    """Run the first step of another training job in the run `model`."""
+    recipe = yaml.safe_load(Path("train.yaml").read_text())
+    recipe["inputs"] |= inputs
+    recipe["jobs"]["train"] = job
+    Path("train.yaml").write_text(yaml.safe_dump(recipe, sort_keys=False))
+    invoke("run train.yaml --stop-at-step 1 --executor local --run-dir model")
+
+
+def test_continued_training_on_shorter_sequences_is_checked_with_the_context_of_its_model(
+    prepared, monkeypatch
+):
+    train = JOBS["train"]
+    inputs = {**train["inputs"], "checkpoint": "base"}
+    job = {
+        **train,
+        "inputs": inputs,
+        "config": {**train["config"], "seq_len": 8, "allow_other_tokenizer": True},
+    }
+    start_training(job, base=f"{prepared}/whole:train.checkpoint")
+    monkeypatch.setattr(FollowedTraining, "list_models", lambda _: {})
+    monkeypatch.setattr(following.RunFollower, "_have_ended", lambda *_: False)
+    write_lines("short.jsonl", [{"prompt": "the cat", "completion": "sat"}])
+    command = "evaluate model --follow --tasks short.jsonl --no-chat --dry-run --max-new-tokens"
+    assert "not checked" not in invoke(f"{command} 12")
+    assert "context is too short" in invoke(f"{command} 40", code=1)
+
+
+@pytest.mark.parametrize(("options", "context_tokens"), [({"seq_len": 64}, 64), ({}, 256)])
+def test_context_is_predicted_from_nested_and_default_trainer_options(prepared, options, context_tokens):
+    trainer = {"device": "cpu", "num_steps": 2, "batch_size": 1, "microbatch_size": 1, **options}
+    trainer |= {"schedule": {"warmup_steps": 1}, "allow_other_tokenizer": True}
+    job = {
+        **JOBS["train"],
+        "entry": "tokenmill.training.continued.run",
+        "inputs": {"tokens": "tokens.train", "checkpoint": "base"},
+        "config": {"trainer": trainer},
+    }
+    start_training(job, base=f"{prepared}/whole:train.checkpoint")
+    training = FollowedTraining("model", f"{Path('model').absolute()}:train", "scores")
+    assert training.predict_model()[1] == context_tokens
+
+
+def test_resume_finds_the_judge_that_the_first_command_found_in_its_working_folder(monkeypatch):
+    invoke("run train.yaml --stop-at-step 2 --executor local --run-dir model")
+    Path("near_judge.py").write_text("def half(completions, **_):\n    return [0.5] * len(completions)\n")
+    write_lines("questions.jsonl", [{"prompt": "the cat", "completion": "sat"}])
+    tasks = "--tasks questions.jsonl --judge near_judge.py:half --no-chat --max-new-tokens 4 --shards 1"
+    with monkeypatch.context() as patch:
+        patch.syspath_prepend(Path.cwd())  # as in a script or a notebook
+        invoke(f"evaluate model --follow {tasks} --device cpu --executor local --run-dir scores")
+    invoke("resume model")
+
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    command = [Path(sys.executable).with_name("tokenmill"), "resume", Path("scores").absolute()]
+    subprocess.run(command, cwd="model", check=True)
+    assert list(read_scores("scores")) == [2, 4, 6, 8]
+
+
+@pytest.mark.parametrize(("flags", "array"), [("", "0-0"), ("--set benchmarks.resources.tasks=2", "0-1")])
+def test_follower_starts_one_task_for_a_few_documents_unless_more_are_asked_for(fake_slurm, flags, array):
     invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")
     Path("site.yaml").write_text("poll_seconds: 0.2\nsettle_seconds: 0.2\n")
-    invoke("evaluate model --follow --tasks items.jsonl,sample.jsonl --device cpu --site site.yaml -o scores")
+    tasks = "--tasks items.jsonl,sample.jsonl --device cpu"
+    invoke(f"evaluate model --follow {tasks} --site site.yaml -o scores {flags}")
     [script] = Path("scores/jobs").glob("evaluate-*/submissions/*/*.sbatch")
-    assert "--array=0-0" in script.read_text()
+    assert f"--array={array}" in script.read_text()
 
 
 def test_status_shows_the_error_of_a_controller_until_another_is_submitted(

@@ -50,6 +50,13 @@ def test_pretraining_that_cannot_be_meant_is_refused(flags, message):
     assert message in result.output
 
 
+def test_zero_gets_a_warning_where_it_does_not_turn_the_option_off(caplog):
+    result = dry_run(f"{PRETRAINING} --set optimizer.beta2=0")
+    assert result.exit_code == 0, result.output
+    printed = " ".join(f"{result.output} {caplog.text}".split())
+    assert "beta2 is 0" in printed
+
+
 def test_unusual_choices_that_can_be_meant_are_accepted():
     flags = "--optimizer torch.optim.SGD --lr 5 --eval-data a/train.tokens --set 'inputs.heldout=[]'"
     result = dry_run(f"{PRETRAINING} {flags}")

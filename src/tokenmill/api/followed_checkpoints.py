@@ -31,6 +31,7 @@ from tokenmill.run_folder.subscriptions import (
     read_subscription,
     write_subscription,
 )
+from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
 
 _START_SECONDS = 3600.0
 """Time for which checkpoints are held while a command fetches benchmarks, before its run exists."""
@@ -104,6 +105,15 @@ def _list_training_jobs(place: str) -> list[JobFolder]:
     return [folder for folder in trainings if folder.job.kind.role != "reward_model"]
 
 
+def _read_seq_len(folder: JobFolder) -> int:
+    """Return the sequence length of a pretraining job, or 0 if another job or a custom loop chooses it."""
+    if SIZE_INPUT in folder.sources:
+        return 0
+    kind = folder.job.kind
+    default = TrainerConfig.seq_len if kind.is_built_in else 0
+    return int(kind.select_options(folder.job.config).get("seq_len", default))
+
+
 class FollowedTraining:
     """A training job as it is now. Its checkpoints are listed once, on first use.
 
@@ -144,13 +154,16 @@ class FollowedTraining:
             name: not source.folder or has_manifest(source.folder) for name, source in sources.items()
         }
         tokenizer = find_inherited_tokenizer(folder) if all(is_ready.values()) else ""
+        seq_len = 0  # a fine-tuning keeps the context length of its model
         if folder.job.kind.role == "pretraining":
-            return tokenizer, 0 if "size" in sources else folder.job.config.get("seq_len", 0)
+            seq_len = _read_seq_len(folder)
+            if not seq_len or "checkpoint" not in sources:
+                return tokenizer, seq_len
         if not is_ready.get("checkpoint"):
             return tokenizer, 0
-        try:  # a fine-tuning keeps the context length of its model
+        try:  # a model that is trained further on shorter sequences keeps its context length
             files = input_files(sources["checkpoint"], "checkpoint")
-            return tokenizer, facts_of(files, (), self.name).context_tokens
+            return tokenizer, max(seq_len, facts_of(files, (), self.name).context_tokens)
         except TokenmillError:  # the model may have been deleted since the training has read it
             return tokenizer, 0
 

@@ -372,10 +372,10 @@ def _check_in_advance(following: Job, config: FollowingConfig, trainings: Sequen
         section["context"] = section.get("context") or context_tokens
         _load_for_stand_in(following, config, section, training, tokenizer)
         if not (tokenizer and section["context"]):
+            unchecked = "the context" if tokenizer else "the context and the chat template"
             print_warning(
-                f"not checked: whether the rows fit the context and the chat template of {training.name}, "
-                "since its inputs are not ready. If they do not, `tokenmill status` of this evaluation says "
-                "so after the first checkpoint"
+                f"not checked: whether the rows fit {unchecked} of {training.name}, which only its first "
+                "checkpoint will show. If the rows do not fit, `tokenmill status` of this evaluation says so"
             )
 
 

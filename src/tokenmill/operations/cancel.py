@@ -69,12 +69,15 @@ def cancel_shard(run_url: str, target: str) -> str:
 
 
 def cancel(run_url: str, executor: Executor | None = None, job: str | None = None) -> list[str]:
-    """Cancel a run or one of its jobs, wait until it has ended, and return the incomplete jobs' names.
+    """Cancel a run or one of its jobs, and wait until it has ended.
 
     Args:
         run_url: the run's folder.
         executor: the executor that started the tasks. SLURM jobs are found without it.
         job: cancel only this job. The driver continues with the jobs that do not depend on it.
+
+    Returns:
+        The names of the jobs that were incomplete, or that still held the checkpoints of a training.
 
     Raises:
         ConfigError: there is no such job.

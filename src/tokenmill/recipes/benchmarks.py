@@ -589,14 +589,13 @@ class Benchmarking:
         The number of shards cannot shrink instead, since it is part of the identity of existing jobs.
         """
         kinds = self._task_kinds
-        if self._options.shards or kinds.has_benchmarks or not kinds.has_texts:
+        is_chosen = self._options.shards or self._options.resources.get("tasks")
+        if is_chosen or kinds.has_benchmarks or not kinds.has_texts:
             return resources
         text_bytes = sum(piece.num_bytes for piece in list_pieces(self._files.texts))
         useful_tasks = kinds.num_choices / _SHARD_ITEMS + kinds.num_problems / _SHARD_PROBLEMS
         num_tasks = math.ceil(useful_tasks + text_bytes / _TASK_TEXT_BYTES)
-        max_tasks = resources.get("tasks") or MAX_SHARDS
-        is_fewer = isinstance(max_tasks, int) and 0 < num_tasks < min(max_tasks, MAX_SHARDS)
-        return resources | {"tasks": num_tasks} if is_fewer else resources
+        return resources | {"tasks": num_tasks} if 0 < num_tasks < MAX_SHARDS else resources
 
     def _resources(self, name: str) -> dict[str, Any]:
         """Return the resources of a job that runs the model ``name``.

@@ -45,13 +45,15 @@ class _Limit:
     """Values outside of the usual range get a warning."""
     max_possible: float = math.inf
     """Larger values are refused."""
+    is_zero_usual: bool = True
+    """Whether 0 turns the option off, or lets the job choose."""
 
 
 _TRAINING_LIMITS = (
     _Limit("optimizer.weight_decay", "0.1", max_usual=5, max_possible=99),
     _Limit("optimizer.eps", "1e-8", max_usual=0.01, max_possible=1),
     _Limit("optimizer.z_loss", "1e-4", max_usual=0.1, max_possible=1),
-    _Limit("optimizer.beta2", "0.95", min_usual=0.5),
+    _Limit("optimizer.beta2", "0.95", min_usual=0.5, is_zero_usual=False),
     _Limit("optimizer.max_gradient_norm", "1.0", min_usual=0.001),
     _Limit("mtp_weight", "0.3", max_usual=2),
     _Limit("num_epochs", "3", max_usual=100),
@@ -160,8 +162,9 @@ def _negate_exponent(value: float) -> str:
 
 def _check_limit(options: object, limit: _Limit, prefix: str) -> list[str]:
     value = _read_option(options, limit.key)
-    # The value 0 turns an option off, or lets the job choose.
-    if not isinstance(value, int | float) or value == 0 or limit.min_usual <= value <= limit.max_usual:
+    if not isinstance(value, int | float) or limit.min_usual <= value <= limit.max_usual:
+        return []
+    if value == 0 and limit.is_zero_usual:
         return []
     if value > limit.max_possible:
         raise ConfigError(

@@ -186,9 +186,9 @@ def describe_paused_evaluations(folders: Iterable[JobFolder]) -> list[str]:
             if subscription.is_paused and subscription.is_in_force():
                 evaluations.append(shlex.quote(subscription.evaluation))
     return [
-        f"the evaluation {run} ended when this training stopped, so new checkpoints are held but not scored. "
-        f"Once the training continues, score them with `tokenmill resume {run}`, or release them with "
-        f"`tokenmill cancel {run}`"
+        f"the evaluation {run} ended when this training stopped, so later checkpoints are not scored, and "
+        f"stay on disk in spite of --save-total-limit. Score them with `tokenmill resume {run}`, or release "
+        f"them with `tokenmill cancel {run}`"
         for run in dict.fromkeys(evaluations)
     ]
 

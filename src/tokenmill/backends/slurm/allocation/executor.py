@@ -119,8 +119,10 @@ class AllocationExecutor:
     @property
     def _is_outside(self) -> bool:
         """Whether this is a dry run outside of any allocation that the real run could have."""
-        if not (self._is_dry_run and variable("SLURM_JOB_ID")):
-            return self._is_dry_run
+        if not self._is_dry_run:
+            return False
+        if not variable("SLURM_JOB_ID"):
+            return True
         # Under `bash SCRIPT --dry-run`, an srun in the script gets an allocation without the #SBATCH lines.
         is_batch_or_terminal = variable("ENVIRONMENT") == "BATCH" or variable("SLURM_PTY_PORT")
         return bool(self._batch_script and variable("SLURM_STEP_ID") and not is_batch_or_terminal)

@@ -16,11 +16,11 @@ from tokenmill.executors.refusals import RunCheck
 
 _DRIVER = (
     r"(?<![\w=.-])(?<!-n )(?<!-name )tokenmill(?:\.cli)?\s+"
-    r"(?:run|resume|repeat|map|submit|evaluate|datatrove|fetch|drive|\"?\$\S+)(?!\S)"
+    r"(?:run|resume|repeat|map|submit|evaluate|datatrove|fetch|drive|\"\$\{\w+\[@\]\}\")(?!\S)"
 )
-"""A command that drives a run, or whose verb is in a variable.
+"""A command that drives a run, or whose verb is in an array, as in the launchers: ``"${command[@]}"``.
 
-The name alone may also be that of a container or an environment.
+The name alone, or before another variable, may also be that of a container, an environment or a folder.
 """
 _DRIVER_UNDER_SRUN = re.compile(rf"^\s*(?:exec\s+)?srun\s(.*?){_DRIVER}(.*)$", re.MULTILINE)
 _DRIVER_IN_BACKGROUND = re.compile(rf"^.*{_DRIVER}.*[^&>]&\s*$", re.MULTILINE)
@@ -71,7 +71,8 @@ def _find_broken_continuation(header: BatchHeader) -> ConfigError | None:
     """Find a backslash that escapes a space, where it was meant to continue the line."""
     lines = Path(header.path).read_bytes().decode(errors="replace").split("\n")
     for number, line in enumerate(lines, start=1):
-        if re.fullmatch(r"[^#]*(?<!\\)\\[ \t]+", line):
+        # A comment starts only at the start of a word, so not in `$#` or `${#names[@]}`.
+        if re.fullmatch(r"(?:[^#]|(?<=\S)#)*(?<!\\)\\[ \t]+", line):
             return ConfigError(
                 "a space follows the backslash, so the command does not continue on the next line",
                 where=f"{header.path}, line {number}",
