@@ -173,6 +173,8 @@ def item_of(
         bare_query=bare_query,
         common_end=question.common_end,
         span="",
+        has_labels=False,
+        chat=None,
         **common,
     )
 
