@@ -3,9 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from tools.lib.alignment_jobs import files, run_task, task_of, write_model, write_rows, write_sizes
+from tools.lib.alignment_jobs import VOWELS, files, run_task, task_of, write_model, write_rows, write_sizes
 
-from tokenmill.alignment.configs import TuningConfig
+import tokenmill
+from tokenmill.alignment.configs import SamplingOptions, TuningConfig
 from tokenmill.alignment.examples import Examples
 from tokenmill.alignment.session import open_session
 from tokenmill.api.estimates import check_estimates, estimate_jobs
@@ -13,6 +14,7 @@ from tokenmill.api.tuning.row_checks import find_row_stops
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.files import load_tokenizer
 
 CONTEXT = 8192
@@ -100,6 +102,53 @@ def test_long_rows_on_cpus_get_recomputation_and_then_a_refusal(tmp_path, model,
     assert list(dict.fromkeys(chosen)) == ["none", "full"]
 
 
+def test_long_row_is_not_blamed_if_the_model_is_too_large_for_usual_rows_too(tmp_path, model, monkeypatch):
+    rows = rows_of(5, 2100)
+    estimates = estimate_jobs(load_sft(tmp_path, model, rows), "cpu")
+    check_estimates(estimates)
+    assert "raise --mem" in estimates["sft"].problem
+    monkeypatch.setattr("tokenmill.alignment.session.gather_limit_bytes", lambda *_: 1)
+    examples = prepare(tmp_path / "job", model, rows)["examples"]
+    with open_session(TuningConfig(), task_of(tmp_path / "sft", {**model, "examples": examples})) as session:
+        assert session.options.parallel.recompute_kind == "full"
+
+
+def test_prompts_leave_space_for_the_sampled_answer(tmp_path, model):
+    rows = [{"prompt": "~" * length, "answer": "1"} for length in (5, CONTEXT - 100)]
+    write_rows(tmp_path / "rows.jsonl", rows)
+    published = model["context_from"][0].url.rpartition("/")[0]
+    inputs = [f"inputs.model={published}", f"inputs.problems={tmp_path / 'rows.jsonl'}"]
+
+    def find_stops(max_new_tokens):
+        options = [
+            "jobs.examples.config.as_chat=false",
+            f"jobs.policy.config.max_new_tokens={max_new_tokens}",
+        ]
+        return find_row_stops(
+            load_recipe("verifiable-rewards", inputs + options), str(tmp_path / "run"), print
+        )
+
+    assert not find_stops(50)
+    [stop] = find_stops(200)
+    assert f"--max-length {CONTEXT - 200}" in stop
+    outputs = prepare(tmp_path / "job", model, rows[:1] * 19 + rows[1:], kind="prompts", reserved_tokens=200)
+    assert (
+        len(Examples(outputs["examples"], "train", ["prompts"], load_tokenizer(outputs["tokenizer"]).sha256))
+        == 19
+    )
+
+
+def test_answers_that_have_grown_beyond_the_space_of_a_kept_prompt_are_refused_at_the_start(tmp_path, model):
+    rows = [{"prompt": "~" * (CONTEXT - 100)}]
+    outputs = prepare(tmp_path / "job", model, rows, kind="prompts", reserved_tokens=50)
+    task = task_of(tmp_path / "policy", {**model, "examples": outputs["examples"]})
+    with (
+        pytest.raises(InputError, match=f"--max-length {CONTEXT - 200}"),
+        open_session(SamplingOptions(max_new_tokens=200), task),
+    ):
+        pass
+
+
 @pytest.mark.not_quick
 def test_gpu_plan_measures_the_rows_and_suggests_a_limit_that_fits(tmp_path, model):
     gpu = [
@@ -118,3 +167,29 @@ def test_every_stage_of_a_recipe_takes_the_context_of_the_given_model(name):
     preparers = [job for job in jobs if job.kind.role == "examples"]
     assert {job.config["max_tokens"] for job in preparers} == {"auto"}
     assert {job.inputs["context_from"] for job in preparers} in ({"model"}, {"import-model.checkpoint"})
+
+
+@pytest.mark.not_quick
+def test_training_continues_on_its_prompts_with_longer_answers(tmp_path, model):
+    write_rows(tmp_path / "rows.jsonl", [{"prompt": f"{number}", "answer": "1"} for number in range(8)])
+    inputs = {"model": model["checkpoint"][0].url.rpartition("/")[0], "tokenizer": model["tokenizer"][0].url}
+    options = {"data": str(tmp_path / "rows.jsonl"), "batch_size": 4, "num_generations": 4}
+    overrides = {"examples.as_chat": False, "policy.rewards": [VOWELS]}
+    run_dir = str(tmp_path / "run")
+    tokenmill.run(
+        "verifiable-rewards",
+        run_dir,
+        executor="local",
+        quiet=True,
+        steps=1,
+        max_new_tokens=2,
+        overrides=overrides,
+        **inputs,
+        **options,
+    )
+    before = folders_of(run_dir)
+    assert before["examples"].job.config["reserved_tokens"] == 2
+    tokenmill.resume(run_dir, quiet=True, steps=2, max_new_tokens=3)
+    after = folders_of(run_dir)
+    assert after["examples"].url == before["examples"].url
+    assert after["policy"].job.branched_from.endswith("@1")

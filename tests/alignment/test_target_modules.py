@@ -216,9 +216,9 @@ def test_adapters_on_replicated_matrices_learn_the_same_on_two_ranks(family, lay
     mesh = ParallelConfig(**layout).mesh(2)
     ranks = pool(2).run(gradients, "sft", config | {"parallel": layout}, tmp_path / "sft", inputs, mesh=mesh)
     _, together = succeeded(ranks)[0]
-    expected, found = (safetensors.torch.load_file(each["adapter"][0].url) for each in (alone, together))
+    expected, found = (safetensors.torch.load_file(job["adapter"][0].url) for job in (alone, together))
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-10)
     # QLoRA leaves these matrices unquantized, and so must a merge.
     merged = run_job(MERGE, {"nf4": True}, tmp_path / "merge", adapter=alone["adapter"], **inputs)
-    weights = (open_pieces(each["checkpoint"]).tensors() for each in (merged, alone))
+    weights = (open_pieces(job["checkpoint"]).tensors() for job in (merged, alone))
     torch.testing.assert_close(*weights, rtol=0, atol=1e-6, check_dtype=False)

@@ -20,6 +20,7 @@ from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.evaluation.selection.config import SampleSelectionConfig
 from tokenmill.evaluation.selection.kept_rows import build_kept_row, choose_samples
 from tokenmill.inference.batch.samples import SampledAnswer, SampledRow
+from tokenmill.operations.report_sections.files import build_text_warnings
 from tokenmill.tokens.chat.row_formats import PublishedRow, RowError
 
 ROWS = [{"id": "same", "question": "Pick a digit.", "answer": str(n), "score": "mine"} for n in (1, 2, 3, 77)]
@@ -97,11 +98,28 @@ def test_best_answers_and_pairs_reuse_the_samples_and_are_rows_for_fine_tuning(s
 @pytest.mark.not_quick
 def test_checker_refuses_rows_without_right_answers_until_their_column_is_named(server):
     Path("rows.jsonl").write_text('{"question": "Pick a digit.", "gold": 2}\n')
-    with pytest.raises(JobError, match="--completion-column NAME"):
+    with pytest.raises(InputError, match="--completion-column NAME"):
         run_batch(server, judge="number")
+    assert not server.received
     run_batch(server, judge="number", completion_column="gold", keep="best", output="best.csv")
     assert [row["completion"] for row in read_csv("best.csv")] == ["It is 2."]
     assert len(server.received) == 8
+
+
+@pytest.mark.not_quick
+def test_later_rows_without_right_answers_fail_the_judge_and_an_empty_result_has_its_columns(server):
+    Path("rows.csv").write_text("question,answer\nPick a digit.,77\nPick another.,\n")
+    options = {"data": "rows.csv", "judge": "number", "keep": "best", "output": "best.csv"}
+    with pytest.raises(JobError, match="samples are kept"):
+        run_batch(server, **options)
+    run_batch(server, **options, overrides={"jobs.score.tolerance.broken_share": 1})
+    assert Path("best.csv").read_text(encoding="utf-8-sig").split() == ["id,prompt,completion,score"]
+    assert len(server.received) == 16
+
+
+def test_warning_counts_samples_if_a_row_has_several():
+    warnings = build_text_warnings("answer", {"batch/samples": 8, "batch/rows_cut": 3})
+    assert "cut off in 3 samples" in str(warnings)
 
 
 @pytest.mark.not_quick

@@ -138,6 +138,7 @@ SAME = {
     "sft --sheet Train --encoding cp1252": "examples.sheet=Train examples.encoding=cp1252",
     "tokens --text-column body --tokenizer t.json": "tokens.text_key=body tokenizer=t.json",
     "sft --qlora": "lora.rank=16 sft.nf4=true",
+    "sft --lora-layers query,value": "lora.layers=[query,value]",
     "sft --lora-target-modules q_proj v_proj": "lora.target_modules=[q_proj,v_proj]",
     "sft --max_length 4096": "examples.max_tokens=4096",
     "sft --gradient_checkpointing --fsdp": "parallel.recompute=full parallel.sharding=parameters",

@@ -96,7 +96,7 @@ def run(config: PrepareConfig, task: Task) -> None:
     columns = list_trained_columns(config, task, earlier)
     if columns:
         origin["columns"] = columns
-    lengths = RowLengths(kind=config.kind, context_tokens=read_context(task.inputs("context_from")))
+    lengths = config.start_lengths(read_context(task.inputs("context_from")))
     examples = split_examples(config, task, tokenizer, origin, lengths)
     if config.kind == "labelled":
         labelled = list(examples)
@@ -161,7 +161,7 @@ def try_rows(
     """
     origin: dict[str, Any] = dict.fromkeys(PROMPT_SETTINGS)
     config = replace(config, source_weights=None)  # weights need all files, and the plan checks them
-    lengths = lengths or RowLengths(kind=config.kind, context_tokens=0)
+    lengths = lengths or config.start_lengths(0)
     examples = split_examples(config, task, apply_template(config, task, tokenizer), origin, lengths)
     questions = {example.question_key for is_heldout, example in examples if is_heldout}
     return len(questions), Tuning.from_record(origin)

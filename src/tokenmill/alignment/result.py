@@ -99,9 +99,8 @@ class TunedWeights:
         if not is_policy:
             names = {name: name for name in names if not name.startswith("model.head.")}
         dtypes = dict.fromkeys(quantized, model.dtype)
-        if (
-            model.dtype == torch.bfloat16
-        ):  # undo the rounding, except where QLoRA has quantized the rounded values
+        if model.dtype == torch.bfloat16:
+            # Undo the rounding, except where QLoRA has quantized the rounded values.
             names |= {name: exact_name(source, name) for name in names if name not in quantized}
         else:
             dtypes |= {name: model.dtype for name in names if source.dtype(name).is_floating_point}

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import torch
 
 from tokenmill import storage
-from tokenmill.alignment.configs import ModelOptions, check_cut_prompts
+from tokenmill.alignment.configs import ModelOptions, SamplingOptions, check_cut_prompts
 from tokenmill.alignment.cpu_microbatch import choose_cpu_microbatch, gather_limit_bytes
 from tokenmill.alignment.examples import Examples, Kind, max_tokens_of, read_origin
 from tokenmill.alignment.first_step import open_checks
@@ -234,12 +234,14 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
 
     Raises:
         ConfigError: the job does not fit into the memory of its GPUs, or long rows into that of its CPUs.
-        InputError: too many rows were longer than the model's context.
+        InputError: too many rows were longer than the model's context, or a prompt and its answer would be.
         GangError: as ``gang.connect``.
     """
     lengths = RowLengths.read(task.inputs("examples"))
     if lengths:
         lengths.check_dropped()
+        if isinstance(options, SamplingOptions):
+            lengths.check_answer_space(options.max_new_tokens)
     mesh = options.parallel.mesh(task.world_size)
     device = choose_task_device(options.device, task)
     dtype = choose_dtype(options.dtype, device)
@@ -271,7 +273,7 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
             options = replace(options, microbatch_tokens=cpu_tokens)
         if fit is None and lengths and lengths.has_long_rows:
             cpu_fit = fit_long_rows(
-                _build_cpu_setup(options, task, world), gather_limit_bytes(task, world.everyone)
+                _build_cpu_setup(options, task, world), gather_limit_bytes(task, world.everyone), lengths.kind
             )
             options = replace(options, parallel=cpu_fit.setup.parallel)
         budgeted = fit

@@ -185,9 +185,10 @@ def _write_documents(
     """Write the table of a run's documents. ``before_renaming`` gets its hash, and may discard it."""
     pieces = find_pieces([run_dir])
     file_format = find_format(path)
-    has_own_columns = keeps_columns or file_format in SHEET_FORMATS or _ends_in_training_rows(run_dir)
+    kept_columns = _find_kept_columns(run_dir)
+    has_own_columns = keeps_columns or file_format in SHEET_FORMATS or bool(kept_columns)
     if has_own_columns and next(read_pieces(pieces, ReaderConfig(duplicate_ids="ignore")), None) is None:
-        empty_table = EmptyTable(_read_input_columns(run_dir))
+        empty_table = EmptyTable(kept_columns or _read_input_columns(run_dir))
         return write_table(path, lambda: [empty_table], before_renaming=before_renaming)
 
     manifests = filter(None, (folder.manifest() for folder in folders_of(run_dir).values()))
@@ -205,11 +206,16 @@ def _write_documents(
     return write_table(path, list_shards, num_workers=num_workers, before_renaming=before_renaming)
 
 
-def _ends_in_training_rows(run_dir: str) -> bool:
-    """Return whether a run's result is the best samples or pairs, which trainers read by their columns."""
+def _find_kept_columns(run_dir: str) -> list[str]:
+    """Return the columns that trainers read if a run's result is the best samples or pairs, or else none."""
     jobs = {name: folder.job for name, folder in folders_of(run_dir).items()}
     last_jobs = (jobs[end.partition(".")[0]] for end in find_document_ends(list(jobs.values())))
-    return any(job.kind.role == "sample_selection" and job.config["select"] != "all" for job in last_jobs)
+    for job in last_jobs:
+        if job.kind.role == "sample_selection" and job.config["select"] != "all":
+            from tokenmill.evaluation.selection.kept_rows import ANSWER_COLUMNS  # deferred: few runs get here
+
+            return ["id", "prompt", *ANSWER_COLUMNS[job.config["select"]]]
+    return []
 
 
 def _read_input_columns(run_dir: str) -> list[str]:

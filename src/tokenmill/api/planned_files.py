@@ -1,21 +1,25 @@
 """Predict which input files the jobs of a recipe would read or skip, and check their columns.
 
 ``plan`` shows the files of each input grouped by outcome and type, and lists the files that would stop the
-run. ``run`` calls ``check_columns``, so that a wrong column name is reported before a model is imported.
+run. ``run`` calls ``check_columns``, so that a wrong column name is reported before a model is imported,
+and missing right answers before any answer is sampled.
 """
 
+import contextlib
+import logging
+import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
 from tokenmill.config.values import build
-from tokenmill.errors import FixScope, FormatError, InputError, MissingExtraError
+from tokenmill.errors import FixScope, FormatError, InputError, MissingExtraError, TokenmillError
 from tokenmill.operations.report_sections.files import format_types
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import lay_out
-from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.job import Job, Piece, Recipe, Shard, Task, Tolerance
 from tokenmill.run_folder.jobs.plan import make_whole_pieces
 from tokenmill.run_folder.listing.file_columns import load_columns
 from tokenmill.run_folder.listing.file_types import (
@@ -69,7 +73,8 @@ def plan_files(recipe: Recipe, jobs: Sequence[Job], run_url: str) -> tuple[list[
                 f"{job.name} can read only {survey.num_readable} of {survey.num_candidates:,} files; "
                 f"to continue with the readable ones: --set jobs.{job.name}.tolerance.lost_files=true"
             )
-        if error := _find_column_error(job, files, survey):
+        error = _find_column_error(job, files, survey) or _find_reference_error(recipe, job, files)
+        if error:
             # The summary may cut the line, so the fix comes early.
             stops.append(f"{error.what}; {error.fix.partition(';')[0]}; got {error.got}; {error.where}")
     return all_groups, stops
@@ -78,8 +83,10 @@ def plan_files(recipe: Recipe, jobs: Sequence[Job], run_url: str) -> tuple[list[
 def check_columns(recipe: Recipe, run_dir: str) -> None:
     """Raise a job's error about its input columns now, if the recipe still has a model to import.
 
-    Otherwise the user would see the error only after that import.
+    Otherwise the user would see the error only after that import. A judge's error about missing right
+    answers is raised too, if the answers have yet to be sampled.
     """
+    _check_references(recipe, run_dir)
     imports = [job.name for job in recipe.jobs if job.kind.role == "import"]
     readers = dict(find_readers(recipe, recipe.jobs)) if imports else {}
     if not readers:
@@ -94,6 +101,70 @@ def check_columns(recipe: Recipe, run_dir: str) -> None:
             raise error
 
 
+def _check_references(recipe: Recipe, run_dir: str) -> None:
+    judged_jobs = [job for job in recipe.jobs if _list_judges(recipe, job)]
+    for name, (job, kind) in find_readers(recipe, judged_jobs):
+        is_sampled = has_manifest(lay_out(recipe, storage.absolute(run_dir))[job.name].folder.url)
+        if is_sampled or not all(map(is_local_input, recipe.inputs[name])):
+            continue
+        files, _ = _survey_files(recipe, name, kind, run_dir)
+        if error := _find_reference_error(recipe, job, files):
+            raise error
+
+
+def _list_judges(recipe: Recipe, sampler: Job) -> list[Job]:
+    """Return the jobs that judge a batch job's samples, except those told to tolerate unscored rows."""
+    if not sampler.kind.is_built_in_for("batch_generation"):
+        return []
+    return [
+        job
+        for job in recipe.jobs
+        if job.kind.is_built_in_for("sample_selection")
+        and job.inputs.get("samples") == f"{sampler.name}.samples"
+        and job.tolerance.broken_share <= Tolerance().broken_share
+    ]
+
+
+def _find_reference_error(recipe: Recipe, sampler: Job, files: _Files) -> InputError | None:
+    """Return a judge's error if the first rows of a batch job's local files have no right answers."""
+    judges = _list_judges(recipe, sampler)
+    if not judges:
+        return None
+    # deferred: few recipes have a judge
+    from tokenmill.data.formats.account import Account
+    from tokenmill.evaluation.selection.config import SampleSelectionConfig
+    from tokenmill.evaluation.selection.job import try_references
+    from tokenmill.inference.batch.config import BatchConfig
+    from tokenmill.inference.batch.rows import read_rows
+
+    config = build(BatchConfig, sampler.config, sampler.name)
+    pieces = tuple(
+        map(_cut_beginning, filter(_is_quick_to_check, _list_row_files(files)[:_MAX_CHECKED_FILES]))
+    )
+    shard = Shard(index=0, inputs={config.reader.input or "documents": pieces})
+    silent = logging.Logger("rows", logging.CRITICAL)
+    # The batch job reports the rows that it cannot read.
+    with tempfile.TemporaryDirectory(prefix="tokenmill-rows-") as folder, contextlib.suppress(TokenmillError):
+        task = Task(job=sampler, shard=shard, num_shards=1, attempt="check", job_url=folder, log=silent)
+        for judge in judges:
+            options = build(SampleSelectionConfig, judge.config, judge.name)
+            if error := try_references(options, judge.name, read_rows(config, task, Account())):
+                return error
+    return None
+
+
+def _list_row_files(files: _Files) -> list[InputFile]:
+    return [
+        file
+        for file, file_type in files
+        if file_type.format in ROW_FORMATS and file_type.group != "description"
+    ]
+
+
+def _cut_beginning(file: InputFile) -> Piece:
+    return replace(make_whole_pieces([file])[0], end=min(file.num_bytes, _MAX_CHECKED_BYTES))
+
+
 def _survey_files(recipe: Recipe, name: str, kind: InputKind, run_url: str) -> tuple[_Files, InputSurvey]:
     files = [(file, find_type(file.url)) for file in files_of_paths(recipe.inputs[name], name, run_url)]
     return files, survey_input(((file_type, file.num_bytes) for file, file_type in files), kind)
@@ -104,18 +175,14 @@ def _find_column_error(job: Job, files: _Files, survey: InputSurvey) -> InputErr
 
     Returns None if there is no such error.
     """
-    row_files = [
-        file
-        for file, file_type in files
-        if file_type.format in ROW_FORMATS and file_type.group != "description"
-    ]
+    row_files = _list_row_files(files)
     # Among documents, the job skips tables that have no text column.
     if survey.is_documents and job.config["reader"]["text_key"] == "text":
         row_files = [file for file in row_files if load_columns(file.columns).text]
     for file in filter(_is_quick_to_check, row_files[:_MAX_CHECKED_FILES]):
         from tokenmill.data.readers import ReaderConfig, read_documents  # deferred: few plans have such files
 
-        piece = replace(make_whole_pieces([file])[0], end=min(file.num_bytes, _MAX_CHECKED_BYTES))
+        piece = _cut_beginning(file)
         try:
             next(read_documents([piece], build(ReaderConfig, job.config["reader"], job.name)), None)
         except InputError as error:

@@ -81,10 +81,8 @@ def _refuse_unused_answer_limit(draft: RecipeDraft) -> None:
         return
     # A sweep or a later override may turn off the benchmarks that the limit is meant for.
     paths = [override.path[-2:] for override in draft.overrides]
-    if ("benchmarks", "max_new_tokens") in paths and not {
-        ("benchmarks", "suite"),
-        ("benchmarks", "tasks"),
-    } & {*paths}:
+    overrides_benchmarks = ("benchmarks", "suite") in paths or ("benchmarks", "tasks") in paths
+    if ("benchmarks", "max_new_tokens") in paths and not overrides_benchmarks:
         raise ConfigError(
             "--max-new-tokens would have no effect, since no answers are scored",
             fix="remove it, or name the rows with --eval-data FILE or --tasks FILE",

@@ -125,8 +125,10 @@ def _estimate_setup(requested: Setup, request: EstimateRequest, length_option: s
         limit = usable_bytes(hardware.memory_bytes, hardware.reserved_bytes)
     try:
         fit = choose(requested, limit)
-        if not (requested.is_gpu or fit.fits) and _has_long_rows(request):
-            fit = fit_long_rows(requested, limit)
+        if not (requested.is_gpu or fit.fits):
+            lengths = lengths_at(find_preparer(request.origins.get("examples")))
+            if lengths and lengths.has_long_rows:
+                fit = fit_long_rows(requested, limit, lengths.kind)
     except ConfigError as error:
         return JobEstimate(tables=(), values={}, problem=problem_text(error), is_certain=True, error=error)
     estimate = _estimate(fit, request)
@@ -138,17 +140,12 @@ def _estimate_setup(requested: Setup, request: EstimateRequest, length_option: s
             f"{gib(max(0, limit))} GiB beside the {gib(hardware.reserved_bytes)} GiB of its process: "
             "raise --mem (resources.memory_bytes)"
         )
-        if requested.work.num_learnt and requested.parallel.recompute_kind != "full":
+        if requested.work.num_learnt and fit.setup.parallel.recompute_kind != "full":
             problem += ", or add --gradient-checkpointing"
         return replace(estimate, problem=problem)
     refused = refusal(requested, fit, is_gang=request.is_gang, length_option=length_option)
     refused.fill(refused.fix, f"{refused.fix}; if the GPUs are not {hardware.name}: --hardware NAME")
     return replace(estimate, problem=problem_text(refused), is_certain=True, error=refused)
-
-
-def _has_long_rows(request: EstimateRequest) -> bool:
-    lengths = lengths_at(find_preparer(request.origins.get("examples")))
-    return lengths is not None and lengths.has_long_rows
 
 
 def _estimate(fit: Fit, request: EstimateRequest) -> JobEstimate:

@@ -13,8 +13,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from tokenmill.alignment.configs import ModelOptions, TuningConfig
+from tokenmill.alignment.examples import Kind
 from tokenmill.alignment.planning.memory import Peak, Setup, layout_of, needed_cache_tokens, peaks_of
-from tokenmill.alignment.preparing.lengths import MAX_LENGTH_OPTION
+from tokenmill.alignment.preparing.lengths import MAX_LENGTH_OPTION, USUAL_TOKENS
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.transformer_config import TransformerConfig
@@ -212,11 +213,14 @@ def _with_cache(fit: Fit) -> Fit:
     return replace(fit, setup=setup, peaks=peaks_of(setup))
 
 
-def fit_long_rows(asked: Setup, limit_bytes: float) -> Fit:
+def fit_long_rows(asked: Setup, limit_bytes: float, kind: Kind) -> Fit:
     """Plan a job on CPUs whose rows have raised ``max_tokens: auto``, with recomputation if they need it.
 
+    If rows of the usual length for ``kind`` exceed the limit too, the long rows are not the cause. The result
+    then does not fit, as that of ``choose`` would not.
+
     Raises:
-        ConfigError: the job's memory does not suffice for its longest row.
+        ConfigError: the job's memory suffices for rows of the usual length, but not for its longest row.
     """
     fit = choose(asked, limit_bytes)
     if not fit.fits and asked.work.num_learnt and asked.parallel.recompute == "auto":
@@ -224,17 +228,18 @@ def fit_long_rows(asked: Setup, limit_bytes: float) -> Fit:
     if fit.fits:
         return fit
     setup = fit.setup
+    lengths = [length for length in _list_shorter_lengths(setup) if length >= USUAL_TOKENS[kind]]
+    fitting = (length for length in lengths if choose(replace(setup, max_tokens=length), limit_bytes).fits)
+    max_tokens = next(fitting, None)
+    if max_tokens is None:
+        return fit
     needed_bytes = 10**9 * math.ceil((fit.peak.total + CPU_RESERVED_BYTES) / 10**9)
     more_memory = (
         f"raise --mem, if the machine has more: --set jobs.JOB.resources.memory_bytes={needed_bytes:_}"
     )
-    shorter_rows = "lower --max-length"
-    for length in _list_shorter_lengths(setup):
-        if choose(replace(setup, max_tokens=length), fit.limit_bytes).fits:
-            shorter_rows = f"leave out the longer rows: {MAX_LENGTH_OPTION}{length}"
-            # With a typed limit, nothing turns recomputation on.
-            shorter_rows += " --gradient-checkpointing" if setup.parallel.recompute == "full" else ""
-            break
+    shorter_rows = f"leave out the longer rows: {MAX_LENGTH_OPTION}{max_tokens}"
+    if setup.parallel.recompute == "full":  # with a typed limit, nothing turns recomputation on
+        shorter_rows += " --gradient-checkpointing"
     raise ConfigError(
         "the job's memory does not suffice for its longest row",
         where=f"{fit.peak.phase} on CPUs, rows of up to {setup.text_tokens:,} tokens",

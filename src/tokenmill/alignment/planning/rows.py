@@ -12,7 +12,7 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.alignment.prepare import try_rows
 from tokenmill.alignment.preparing.config import PrepareConfig
-from tokenmill.alignment.preparing.lengths import USUAL_TOKENS, RowLengths
+from tokenmill.alignment.preparing.lengths import USUAL_TOKENS, RowLengths, choose_context
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.origins import model_at
@@ -36,8 +36,7 @@ def predict_lengths(preparer: InputOrigin) -> RowLengths | None:
     if not isinstance(config, PrepareConfig):
         return None
     model = model_at(preparer.inputs.get("context_from"))
-    context_tokens = (model.sizes.get("learned_positions") or model.seq_len) if model else 0
-    lengths = RowLengths(kind=config.kind, context_tokens=context_tokens)
+    lengths = config.start_lengths(choose_context(model.sizes, model.seq_len) if model else 0)
     with contextlib.suppress(TokenmillError, OSError):  # the job reports bad rows in full
         pieces = _list_first_pieces(preparer.inputs.get("rows"))
         if not any(_may_have_long_row(piece, USUAL_TOKENS[config.kind]) for piece in pieces):

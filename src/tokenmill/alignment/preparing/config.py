@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
 from tokenmill.alignment.examples import Kind
-from tokenmill.alignment.preparing.lengths import USUAL_TOKENS
+from tokenmill.alignment.preparing.lengths import USUAL_TOKENS, RowLengths
 from tokenmill.config.values import added, check_range
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.errors import ConfigError
@@ -31,6 +31,11 @@ class PrepareConfig:
     Longer rows are dropped and counted, unless ``truncation`` is set. ``auto``, which new runs use: as many
     as the rows need, up to the context of the model in the input ``context_from``. The run is then refused if
     more than a twentieth of the rows are dropped.
+    """
+    reserved_tokens: int = added(0)
+    """Tokens of the context that ``max_tokens: auto`` leaves free for a sampled answer.
+
+    For prompts, a new run sets this to the ``max_new_tokens`` of the job that samples the answers.
     """
     truncation: Literal["none", "keep_start", "keep_end"] = added("none")
     """The part of a too long row that is kept, like TRL's ``truncation_mode``.
@@ -171,6 +176,10 @@ class PrepareConfig:
         """Whether rows may be truncated."""
         return self.truncation != "none" or self.max_prompt_tokens > 0
 
+    def start_lengths(self, context_tokens: int) -> RowLengths:
+        """Return the lengths before any row is measured, for a model with this context (0 if unknown)."""
+        return RowLengths(kind=self.kind, context_tokens=context_tokens, reserved_tokens=self.reserved_tokens)
+
     def list_fallbacks(self) -> tuple[str, ...]:
         """Return the keys of ``columns`` that yield to a row's standard column."""
         if self.fallback_columns is not None:
@@ -206,7 +215,7 @@ class PrepareConfig:
 
     def _check_learned(self) -> None:
         """Check that ``truncation``, ``loss_on`` and ``max_prompt_tokens`` suit the kind of examples."""
-        check_range(self, "max_prompt_tokens", at_least=0)
+        check_range(self, "max_prompt_tokens", "reserved_tokens", at_least=0)
         if self.kind == "prompts" and self.truncation != "none":
             raise ConfigError(
                 "truncation does not apply to prompts, since they have no answers to truncate",

@@ -2,18 +2,20 @@
 
     rows of 300 to 5,000 tokens, a context of 8,192 ──▶ all rows are kept, and the limit is 5,000
 
-The rows are encoded with the context as their limit. ``RowLengths`` measures them meanwhile, and is stored in
-the header of each shard's held-out file. Later jobs plan their memory for its ``max_tokens``.
+The rows are encoded with the context as their limit, less the tokens of an answer that will be sampled.
+``RowLengths`` measures them meanwhile, and is stored in the header of each shard's held-out file. Later jobs
+plan their memory for its ``max_tokens``.
 """
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Self
+from typing import Any, Self
 
 from tokenmill.alignment.examples import Example, Kind, read_shared_origin
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.tokens.chat.row_formats import MAX_MESSAGES
 
 MAX_LENGTH_OPTION = "--max-length "
 """The text that a user types before a number to choose the limit."""
@@ -35,6 +37,8 @@ class RowLengths:
     kind: Kind
     context_tokens: int
     """The model's context, or 0 if it is unknown."""
+    reserved_tokens: int = 0
+    """Tokens of the context that a prompt must leave for its sampled answer."""
     longest_tokens: int = 0
     """Tokens of the longest prompt plus one answer that is kept."""
     num_kept: int = 0
@@ -49,6 +53,7 @@ class RowLengths:
         return cls(
             kind=shards[0].kind,
             context_tokens=shards[0].context_tokens,
+            reserved_tokens=shards[0].reserved_tokens,
             longest_tokens=max(shard.longest_tokens for shard in shards),
             num_kept=sum(shard.num_kept for shard in shards),
             num_too_long=sum(shard.num_too_long for shard in shards),
@@ -57,6 +62,9 @@ class RowLengths:
     @property
     def allowed_tokens(self) -> int:
         """The length beyond which a row is dropped or truncated."""
+        if self.context_tokens > self.reserved_tokens:
+            return self.context_tokens - self.reserved_tokens
+        # No prompt would be short enough, so the sampler decides whether the model can go beyond its context.
         return self.context_tokens or sys.maxsize
 
     @property
@@ -83,16 +91,34 @@ class RowLengths:
         num_rows = self.num_kept + self.num_too_long
         if self.num_too_long <= MAX_DROPPED_SHARE * num_rows:
             return
-        limit = self.context_tokens or self.max_tokens
+        limit = self.allowed_tokens if self.context_tokens else self.max_tokens
+        where = f"a context of {self.context_tokens or limit:,} tokens"
+        more_space = "use a model with a longer context"
+        if limit < self.context_tokens:
+            where += f", of which the answer may take {self.reserved_tokens:,}"
+            more_space = f"lower --max-new-tokens; or {more_space}"
         cut = f"max_prompt_tokens={limit}" if self.kind == "prompts" else "truncation=keep_start"
         raise InputError(
-            "too many rows are longer than the model's context, and would be left out of the training",
-            where=f"a context of {limit:,} tokens",
+            "too many rows are too long, and would be left out of the training",
+            where=f"{where}, and at most {MAX_MESSAGES:,} messages",
             expected=f"at most {MAX_DROPPED_SHARE:.0%} of {num_rows:,} rows",
             got=f"{self.num_too_long:,}",
             fix=f"continue without these rows: --max-length {limit}; or cut them: "
-            f"--set {key_prefix}{cut}; or use a model with a longer context",
+            f"--set {key_prefix}{cut}; or {more_space}",
         )
+
+    def check_answer_space(self, max_new_tokens: int) -> None:
+        """Raise InputError if the prompts were kept for shorter answers, and one leaves too few tokens."""
+        free_tokens = self.context_tokens - self.longest_tokens
+        if self.kind == "prompts" and free_tokens < max_new_tokens < self.context_tokens:
+            raise InputError(
+                "the longest prompt and its answer would exceed the model's context",
+                where=f"a context of {self.context_tokens:,} tokens",
+                expected=f"answers of at most {free_tokens:,} tokens",
+                got=f"max_new_tokens {max_new_tokens:,}",
+                fix=f"--max-new-tokens {free_tokens}; or train from the start without the long prompts: "
+                f"--max-length {self.context_tokens - max_new_tokens}",
+            )
 
 
 def read_context(pieces: Sequence[Piece]) -> int:
@@ -103,4 +129,9 @@ def read_context(pieces: Sequence[Piece]) -> int:
     if model is None:
         return 0
     summary = read_model(model)
-    return int(summary.sizes.get("learned_positions") or summary.seq_len)
+    return choose_context(summary.sizes, summary.seq_len)
+
+
+def choose_context(sizes: Mapping[str, Any], seq_len: int) -> int:
+    """Return a model's number of learned positions, or else ``seq_len``, the length it was trained with."""
+    return int(sizes.get("learned_positions") or seq_len)

@@ -191,7 +191,6 @@ def _check_job(
     )
     from tokenmill.alignment.preparing.config import PrepareConfig
     from tokenmill.alignment.preparing.inheriting import describe_inherited, inherit
-    from tokenmill.alignment.preparing.lengths import RowLengths
 
     job = node.job
     options = build(PrepareConfig, job.config, f"jobs.{job.name}.config")
@@ -211,7 +210,7 @@ def _check_job(
         task = Task(job=job, shard=shard, num_shards=1, attempt="check", job_url=folder, log=silent)
         given_options = options
         options = inherit(given_options, task, inherited_prompt or PromptDefaults())
-        lengths = RowLengths(kind=options.kind, context_tokens=context_tokens)
+        lengths = options.start_lengths(context_tokens)
         try:
             num_heldout, row_facts = try_rows(options, task, tokenizer, lengths)
             if options.max_tokens == "auto" and not is_sample and has_all_heldout:

@@ -1,8 +1,9 @@
 """The job that scores a batch job's samples, and writes all of them, the best ones, or pairs."""
 
 import contextlib
+import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from tokenmill.data.formats.account import Account
@@ -10,14 +11,17 @@ from tokenmill.data.readers import ReaderConfig, number_documents
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import InputError
 from tokenmill.evaluation.selection.config import SampleSelectionConfig
-from tokenmill.evaluation.selection.judges import score_samples
+from tokenmill.evaluation.selection.judges import read_reference, score_samples
 from tokenmill.evaluation.selection.kept_rows import build_kept_row, choose_samples
+from tokenmill.inference.batch.rows import BatchRow
 from tokenmill.inference.batch.samples import SAMPLES_PORT, SampledRow
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.tokens.chat.row_formats import RowError
 
+_MAX_TRIED_ROWS = 1000
 _NO_REFERENCE = "no_reference"
 _READER = ReaderConfig(on_broken="stop", duplicate_ids="ignore")
 
@@ -126,11 +130,38 @@ class _Selector:
         """Raise InputError if more rows lack a right answer than the job tolerates."""
         job = self._task.job
         if self._num_unjudged > job.tolerance.broken_share * self._num_rows:
-            raise InputError(
-                "too many rows have no right answer that the judge could use",
-                where=self._first_unjudged,
-                got=f"{self._num_unjudged:,} of {self._num_rows:,} rows",
-                fix="name the column of the right answers with --completion-column NAME, choose another "
-                f"--judge, or leave these rows unscored: --set jobs.{job.name}.tolerance.broken_share=1. "
-                "The samples are kept",
-            )
+            got = f"{self._num_unjudged:,} of {self._num_rows:,} rows"
+            error = _refuse_missing_references(job.name, self._first_unjudged, got)
+            error.fill(error.fix, f"{error.fix}. The samples are kept")
+            raise error
+
+
+def try_references(config: SampleSelectionConfig, job: str, rows: Iterable[BatchRow]) -> InputError | None:
+    """Return an error if none of the first input rows of a batch job has a right answer.
+
+    This needs no samples, so a command can call it before the run starts. The judge is not called.
+    """
+    problems = []
+    for row in itertools.islice(rows, _MAX_TRIED_ROWS):
+        if row.failure:  # it will have no samples to judge
+            continue
+        try:
+            read_reference(row.document, row.prompt, config)
+        except RowError as error:
+            problems.append(f"row {row.document.id}: {error.args[1]}")
+        else:
+            return None
+    if not problems:
+        return None
+    return _refuse_missing_references(job, problems[0], f"none in the first {counted(len(problems), 'row')}")
+
+
+def _refuse_missing_references(job: str, where: str, got: str) -> InputError:
+    """Return the error for rows without a right answer. ``job`` is the name of the job that judges them."""
+    return InputError(
+        "too many rows have no right answer that the judge could use",
+        where=where,
+        got=got,
+        fix="name the column of the right answers with --completion-column NAME, choose another "
+        f"--judge, or leave these rows unscored: --set jobs.{job}.tolerance.broken_share=1",
+    )

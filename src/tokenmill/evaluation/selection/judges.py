@@ -4,11 +4,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from tokenmill.config.user_functions import names_function
+from tokenmill.data.document import Document
 from tokenmill.data.formats.kept_rows import restore_values, spell_cells
 from tokenmill.evaluation.grading.answers import judge
 from tokenmill.evaluation.grading.rewards import reward_samples
 from tokenmill.evaluation.selection.config import SampleSelectionConfig
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig, build_problem
+from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.batch.samples import SampledAnswer, SampledRow
 from tokenmill.tokens.chat.formats import REASONING_MARKS
 from tokenmill.tokens.chat.named_columns import NamedColumns
@@ -30,25 +32,37 @@ def score_samples(row: SampledRow, config: SampleSelectionConfig) -> list[float 
 def _score_answers(
     answers: Sequence[SampledAnswer], row: SampledRow, config: SampleSelectionConfig
 ) -> list[float]:
-    columns = _read_columns(row)
+    reference = read_reference(row.document, row.prompt, config)
+    texts = list(map(_join_reasoning, answers))
+    if isinstance(reference, Problem):
+        with row_errors():
+            return [float(grade.right) for grade in judge([reference] * len(texts), texts, is_chat=True)]
+    ids = [answer.ids for answer in answers if answer.ids]
+    return reward_samples(config.judge, reference, texts, ids, "judging")
+
+
+def read_reference(
+    document: Document, prompt: str, config: SampleSelectionConfig
+) -> Problem | dict[str, Any]:
+    """Return what the judge needs of an input row: a checker's problem, or a function's arguments.
+
+    Raises:
+        RowError: the row lacks the right answer that the judge needs.
+    """
+    columns = _read_columns(document)
     named = {"completion": config.completion_column} if config.completion_column else {}
     if named and not has_column(columns, config.completion_column):
         raise refuse_columns(columns, f"column {config.completion_column}")
-    texts = list(map(_join_reasoning, answers))
     with row_errors():
         renamed = NamedColumns(named).apply(columns)
         if not names_function(config.judge):
             options = ConversationsConfig(judge=config.judge, columns=named)
-            problem = build_problem({**renamed, "prompt": [{"role": "user", "content": row.prompt}]}, options)
-            return [float(grade.right) for grade in judge([problem] * len(texts), texts, is_chat=True)]
-    arguments = {**PublishedRow(renamed).reward_columns(), "prompt": row.prompt}
-    ids = [answer.ids for answer in answers if answer.ids]
-    return reward_samples(config.judge, arguments, texts, ids, "judging")
+            return build_problem({**renamed, "prompt": [{"role": "user", "content": prompt}]}, options)
+    return {**PublishedRow(renamed).reward_columns(), "prompt": prompt}
 
 
-def _read_columns(row: SampledRow) -> dict[str, Any]:
+def _read_columns(document: Document) -> dict[str, Any]:
     """Return the input row's columns as an evaluation reads them, so a CSV file's cells are strings."""
-    document = row.document
     columns = {"id": document.id, "text": document.text, **document.metadata}
     if document.row_layout is not None:
         values, annotations = restore_values(document, document.row_layout)

@@ -18,6 +18,12 @@ from tokenmill.evaluation.selection.config import SampleSelectionConfig
 from tokenmill.inference.batch.samples import SampledAnswer, SampledRow
 from tokenmill.tokens.chat.row_formats import Content, PublishedRow, RowError
 
+ANSWER_COLUMNS = {
+    "best": ("completion", "score"),
+    "pairs": ("chosen", "rejected", "score_chosen", "score_rejected"),
+}
+"""The columns after ``prompt``, by the option ``select``: the answers, and then their scores."""
+
 
 def choose_samples(
     row: SampledRow, scores: Sequence[float | None], config: SampleSelectionConfig
@@ -60,11 +66,8 @@ def build_kept_row(row: SampledRow, scores: Sequence[float | None], chosen: Sequ
     cells: dict[str, Any] = {"system": row.system} if row.system else {}
     cells["prompt"] = _build_content("user", row.prompt)
     replies = [_build_reply(row.answers[index]) for index in chosen]
-    if len(chosen) == 1:
-        cells |= {"completion": replies[0], "score": scores[chosen[0]]}
-    else:
-        cells |= {"chosen": replies[0], "rejected": replies[1]}
-        cells |= {"score_chosen": scores[chosen[0]], "score_rejected": scores[chosen[1]]}
+    names = ANSWER_COLUMNS["best" if len(chosen) == 1 else "pairs"]
+    cells.update(zip(names, [*replies, *(scores[index] for index in chosen)], strict=True))
     if row.chat_template_kwargs:
         cells["chat_template_kwargs"] = dict(row.chat_template_kwargs)
 

@@ -8,6 +8,7 @@ The module ``answers`` saves every answer as it arrives, so a killed attempt los
 
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.batch.samples import SAMPLES_PORT
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -21,7 +22,7 @@ def _ports(config: BatchConfig) -> Ports:
     """Return the job's inputs and outputs. It needs model files and torch only if it has no endpoint."""
     is_local = config.endpoint is None
     writer = config.writer
-    document_ports = (writer.port, writer.rejected_port, *(("samples",) if config.num_samples else ()))
+    document_ports = (writer.port, writer.rejected_port, *((SAMPLES_PORT,) if config.num_samples else ()))
     return Ports(
         needs=(config.reader.input, *(_MODEL_INPUTS if is_local else ())),
         gives=("results",) if config.format == "openai" else document_ports,

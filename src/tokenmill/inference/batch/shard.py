@@ -238,6 +238,8 @@ def _write_documents(rows: Iterator[SampledRow], config: BatchConfig, task: Task
 
 def _list_outputs(row: SampledRow, config: BatchConfig, task: Task, examples: Samples) -> Iterator[Document]:
     """Yield the output rows of a row's samples, count them, and offer them to the report."""
+    if len(row.answers) > 1:
+        task.counters.add("batch/samples", len(row.answers))
     for index, answer in enumerate(row.answers):
         if row.is_table_row or len(row.answers) > 1:
             _count_outcome(answer, task)

@@ -30,7 +30,7 @@ _TEXT_WARNINGS = {
     "judge/best_cut": "The kept answer was cut off in {}, so a model would learn to stop early. For longer "
     "answers: --max-new-tokens N.",
 }
-"""The warning for each prefix of counter names. ``{}`` is replaced by the number of documents."""
+"""The warning for each prefix of counter names. ``{}`` is replaced by the number of documents or samples."""
 
 
 def build_text_warnings(job: str, counters: Mapping[str, float]) -> list[dict[str, Any]]:
@@ -41,7 +41,8 @@ def build_text_warnings(job: str, counters: Mapping[str, float]) -> list[dict[st
     warnings = []
     for prefix, text in _TEXT_WARNINGS.items():
         if count := sum(int(value) for name, value in counters.items() if name.startswith(prefix)):
-            warnings.append(text.format(counted(count, "document")))
+            counts_samples = prefix.startswith("batch/") and "batch/samples" in counters
+            warnings.append(text.format(counted(count, "sample" if counts_samples else "document")))
     num_pages = int(counters.get("extract/spared_pages", 0))
     if num_pages > _MAX_HTML_ROW_SHARE * counters.get("extract/documents_in", 0):
         warnings.append(

@@ -129,7 +129,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "max-length": StandardOption(
         "N",
-        "Drop rows with more tokens. By default, the limit follows the rows.",
+        "Drop rows with more tokens. In most fine-tuning recipes, the default follows the rows.",
         "examples:max_tokens size:seq_len training:seq_len",
         "max-seq-length max-seq-len cutoff-len",
         is_for_all=True,
@@ -227,7 +227,13 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "MODULES",
         "Modules that get adapters, as in PEFT: q_proj,v_proj, a regular expression or all-linear.",
         "training:lora.target_modules",
-        "target-modules lora-layers",
+        "target-modules",
+        is_for_all=True,
+    ),
+    "lora-layers": StandardOption(
+        "LAYERS",
+        "Layers that get adapters, by the names that all model families share: query,value.",
+        "training:lora.layers",
         is_for_all=True,
     ),
     "lora-experts": StandardOption(
