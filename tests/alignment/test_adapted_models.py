@@ -162,6 +162,98 @@ def test_lora_model_survives_gc_a_move_and_the_overwriting_of_its_base_folder(sm
     assert "base model of this LoRA model is missing" in command("verify moved/first", code=1)
 
 
+@pytest.mark.usefixtures("project")
+def test_copy_of_a_run_that_was_made_below_a_link_reads_its_own_base(small):
+    publish("llama", Path("hf"), small["conversations"]["tokenizer"])
+    Path("scratch/deep/runs").mkdir(parents=True)
+    Path("runs").symlink_to("scratch/deep/runs")
+    train("runs/first", "hf")
+    expected = read_weights("runs/first")
+    shutil.copytree("runs/first", "backup", symlinks=True)
+    [imported] = Path("runs/first/jobs").glob("import-*")
+    shutil.rmtree(imported)
+    torch.testing.assert_close(read_weights("backup"), expected)
+
+
+@pytest.mark.usefixtures("project")
+def test_copy_of_the_latest_checkpoint_finds_its_base_in_its_run_or_in_another(small):
+    publish("llama", Path("hf"), small["conversations"]["tokenizer"])
+    train("runs/first", "hf")
+    expected = read_weights("runs/first")
+    shutil.copytree("runs/first/latest/sft/checkpoint", "copy")
+    torch.testing.assert_close(read_weights("copy"), expected)
+
+    shutil.rmtree("runs/first")
+    with pytest.raises(InputError, match=r"(?s)only adapters.*copy base\.json.*any LoRA run"):
+        read_weights("copy")
+    train("runs/short", "hf", steps=1)
+    shutil.copy("runs/short/latest/sft/checkpoint/base.json", "copy")
+    torch.testing.assert_close(read_weights("copy"), expected)
+
+
+@pytest.mark.usefixtures("project")
+def test_resume_records_where_the_base_is_after_a_move(small):
+    publish("llama", Path("hf"), small["conversations"]["tokenizer"])
+    train("runs/first", "hf", keep_steps=1)
+    train("runs/second", "runs/first@1")
+    expected = read_weights("runs/second")
+    jobs = sorted(path.name for path in Path("runs/second/jobs").iterdir())
+    Path("other").mkdir()
+    Path("runs").rename("other/runs")
+    command("resume other/runs/first")
+    command("resume other/runs/second")
+    assert sorted(path.name for path in Path("other/runs/second/jobs").iterdir()) == jobs
+    shutil.copytree("other/runs/second/latest/sft/checkpoint", "copy")
+    torch.testing.assert_close(read_weights("copy"), expected)
+
+
+@pytest.mark.usefixtures("project")
+def test_gc_of_a_run_keeps_the_base_of_a_run_in_another_folder(small):
+    publish("llama", Path("hf"), small["conversations"]["tokenizer"])
+    publish("llama", Path("other"), small["conversations"]["tokenizer"], seed=1)
+    train("runs/first", "hf")
+    train("elsewhere/second", "runs/first")
+    expected = read_weights("elsewhere/second")
+    base = tensor_files.open_folder(resolve_model("elsewhere/second").url).base.base
+    assert Path(base.url).is_relative_to(Path("runs/first").resolve())
+    train("runs/first", "other")
+    command("gc runs/first --release --superseded --yes")
+    torch.testing.assert_close(read_weights("elsewhere/second"), expected)
+
+    # Without the second run's note, the same command deletes the base.
+    for notes in list(Path("runs/first/jobs").glob("*/readers")):
+        shutil.rmtree(notes)
+    command("gc runs/first --release --superseded --yes")
+    assert not Path(base.url).exists()
+
+
+@pytest.mark.parametrize("keep_steps", [0, 1])
+@pytest.mark.usefixtures("project")
+def test_gc_frees_the_base_copy_of_a_superseded_job_unless_a_kept_step_needs_it(keep_steps, small):
+    shutil.copytree(folder_of(small["conversations"]["checkpoint"]), "base")
+    line = "run sft -o run --model base --tokenizer tokenizer.json --data rows.jsonl --lora --save-steps 1"
+    line += f" --keep-steps {keep_steps} --set jobs.examples.config.chat_template=plain"
+    command(f"{line} --steps 4 --stop-at-step 2", code=None)
+    [copy] = Path("run/jobs").glob("sft-*/progress/base")
+    command("resume run --lr 0.001")  # a new job, which continues from step 2
+    command("gc run --superseded --yes")
+    assert copy.parent.parent.exists()
+    assert bool(count_bytes(copy)) == bool(keep_steps)
+    read_weights("run@1" if keep_steps else "run")
+
+
+@pytest.mark.usefixtures("project")
+def test_adapter_counts_all_stages_of_an_imported_adapter(small):
+    publish("llama", Path("hf"), small["conversations"]["tokenizer"])
+    train("first", "hf")
+    train("second", "first")
+    tokenmill.export("second", "joined", format="adapter", quiet=True)
+    train("third", "joined")
+    tokenmill.export("third", "adapter", format="adapter", quiet=True)
+    assert json.loads(Path("adapter/tuning.json").read_text())["num_joined"] == 2
+    assert "which the adapter does not include" not in Path("adapter/README.md").read_text()
+
+
 def test_lora_model_keeps_one_copy_of_a_checkpoint_folder(small, tmp_path):
     inputs = small["conversations"]
     base = shutil.copytree(folder_of(inputs["checkpoint"]), tmp_path / "base")

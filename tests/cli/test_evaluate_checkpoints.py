@@ -21,7 +21,7 @@ pytestmark = pytest.mark.not_quick
 TRAIN = (
     "run sft --model base --data train.csv --eval-data test.csv --prompt-column text "
     "--completion-column label --system Route. --lr 3e-2 --eval-steps 3 --save-steps 10 --keep-steps 10 "
-    "--executor local --run-dir router"
+    "--max-length 2048 --executor local --run-dir router"
 )
 SCORE = "--tasks test.csv --truncate --max-new-tokens 4 --executor local --run-dir scores"
 WORDS = ["cat", "dog", "sat", "ran", "the cat", "a dog"]

@@ -68,7 +68,8 @@ def _keep(task: Task, base: Checkpoint, copy_folder: str) -> str:
     writer = _find_output_writer(base.url) if is_on_hub or not sources else None
     if writer is not None and task.run_url:
         is_own = resolve_links(writer.run_url) == resolve_links(task.run_url)
-        # A small checkpoint of another run is copied anyway, so that the user can delete that run.
+        # A small checkpoint of another run is copied anyway. That run is then needed only if it holds the
+        # weights of the first base, which are not on the Hub.
         if is_own or (not is_small and _knows_reader(writer.run_url, task.run_url)):
             return resolve_links(base.url).rpartition("/")[0]
     if is_small:

@@ -22,7 +22,7 @@ from tokenmill.alignment.adapter_stages import (
 )
 from tokenmill.alignment.adapters import CONFIG_NAME, WEIGHTS_NAME
 from tokenmill.alignment.new_tokens import TOKENS_NAME
-from tokenmill.alignment.stages import add_history
+from tokenmill.alignment.stages import add_history, list_earlier_stages
 from tokenmill.alignment.weights import SCORE
 from tokenmill.errors import InputError, TokenmillError
 from tokenmill.executors.references.adapter_names import TUNING_NAME
@@ -58,18 +58,21 @@ def collect_adapter(url: str, place: str) -> tuple[dict[str, bytes], Tuning]:
         return _read_files(url), tuning
     stages = list_stages(last)
     if obstacle := find_obstacle(stages):
+        fix = f"export the merged model: tokenmill export {shlex.quote(place)} FOLDER"
+        if not has_index(url):
+            fix += f". The adapter of the last stage alone, for the model that it started from, is in {url}"
         raise InputError(
             "no single adapter on the original base model gives this model",
             where=place,
             got=obstacle,
-            fix=f"export the merged model: tokenmill export {shlex.quote(place)} FOLDER",
+            fix=fix,
         )
     files = join_stages(stages) if len(stages) > 1 or has_index(url) else _read_files(url)
     first = stages[0]
     trained_on = take_fingerprint(first.base)
-    return files, replace(
-        tuning, trained_on=trained_on, nf4_dtype=first.nf4_dtype, num_joined=len(stages) - 1
-    )
+    # The history is counted, and not `stages`, since an imported adapter may hold several trainings.
+    num_joined = max(0, len(tuning.stages) - len(list_earlier_stages(first.base.state)) - 1)
+    return files, replace(tuning, trained_on=trained_on, nf4_dtype=first.nf4_dtype, num_joined=num_joined)
 
 
 def _read_last_stage(url: str, place: str) -> tuple[LoraStage | None, Tuning]:

@@ -43,17 +43,22 @@ def describe_merge(adapter: Tuning, source: State, likeness: Likeness) -> Tuning
     return merged if adapter_has_more_stages else continued
 
 
+def list_earlier_stages(source: State) -> tuple[TuningStage, ...]:
+    """Return the stages that a history takes over from the checkpoint ``source``."""
+    stages = Tuning.from_extra(source.extra).stages
+    if not stages and CHANGE_KEY in source.extra:  # the weights were changed, but no stage says how
+        return (UNRECORDED,)
+    return stages
+
+
 def _continue_history(source: State, tuning: Tuning) -> Tuning:
     """Return ``tuning`` with the history of the checkpoint ``source`` in front of its last stage."""
     history = Tuning.from_extra(source.extra)
-    earlier_stages = history.stages
-    if not earlier_stages and CHANGE_KEY in source.extra:  # the weights were changed, but no stage says how
-        earlier_stages = (UNRECORDED,)
     return replace(
         tuning,
         base_name=history.base_name,
         base_revision=history.base_revision,
         merge_of=history.merge_of,
-        stages=(*earlier_stages, tuning.stages[-1]),
+        stages=(*list_earlier_stages(source), tuning.stages[-1]),
         has_all_stages=history.has_all_stages,
     )

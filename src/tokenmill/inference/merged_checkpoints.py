@@ -61,7 +61,7 @@ def require_model(saved: SavedStep, where: str) -> str:
 
 
 def locate_model(saved: SavedStep) -> str:
-    """Return the folder of a checkpoint as a full language model, merging its adapters if needed.
+    """Return the folder of a checkpoint as a full language model. Adapters get a reference to their base.
 
     Returns an empty string for a reward model, and for adapters that cannot be merged.
     """
@@ -73,7 +73,7 @@ def locate_model(saved: SavedStep) -> str:
     # not fit the unquantized base model.
     if "model.score.weight" in checkpoint.names or checkpoint.state.extra["config"].get("nf4"):
         return ""
-    return _merge_adapters(saved.folder, checkpoint)
+    return _store_as_model(saved.folder, checkpoint)
 
 
 def _list_tensors(url: str) -> list[str]:
@@ -87,12 +87,11 @@ def _list_tensors(url: str) -> list[str]:
         return []
 
 
-def _merge_adapters(job: JobFolder, tuned: Checkpoint) -> str:
-    """Merge the adapters into the base model, and return the result's folder inside the job's folder.
+def _store_as_model(job: JobFolder, tuned: Checkpoint) -> str:
+    """Store the adapters as an adapted checkpoint inside the job's folder, and return its folder.
 
-    A step is merged only once. Merged models of other steps are deleted unless a reader holds them. Returns
-    an empty string if an adapter matches no matrix of the base model, because the merge would lose that
-    adapter.
+    A step is stored only once. Such models of other steps are deleted unless a reader holds them. Returns an
+    empty string if an adapter matches no matrix of the base model, because readers would lose that adapter.
 
     Raises:
         StorageError: the job's folder cannot be written to.
@@ -103,7 +102,7 @@ def _merge_adapters(job: JobFolder, tuned: Checkpoint) -> str:
         return url
     held = {f"{_PREFIX}{step:06d}" for step in read_holds(job.at("progress"))}
     for existing in storage.list_names(job.at("progress")):
-        # A name with a dot is the staging folder of a merge.
+        # A name with a dot is the staging folder of such a model.
         if existing.startswith(_PREFIX) and existing not in {name, *held} and "." not in existing:
             tensor_files.remove(job.at("progress", existing))
     base = without_mtp(open_base(job))
@@ -112,11 +111,11 @@ def _merge_adapters(job: JobFolder, tuned: Checkpoint) -> str:
     if merged_factors != factors:
         return ""
     with staging_folder(job.run_url, url, INDEX_NAME) as staged:
-        _write_merged(str(staged), base, tuned, job.run_url)
+        _write_adapted(str(staged), base, tuned, job.run_url)
     return url
 
 
-def _write_merged(url: str, base: Checkpoint, tuned: Checkpoint, run_url: str) -> None:
+def _write_adapted(url: str, base: Checkpoint, tuned: Checkpoint, run_url: str) -> None:
     """Write the trained weights, the tokenizer files and the index as an adapted checkpoint at ``url``."""
     boxes = {name_stored(name): Box.whole(values) for name, values in tuned.tensors().items()}
     shards = [tensor_files.write_shard(url, 0, boxes)]

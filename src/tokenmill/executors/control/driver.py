@@ -58,6 +58,7 @@ from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.refusals import check_detach
 from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.run_folder.changes import renew_plan
+from tokenmill.run_folder.files.bases import refresh_bases
 from tokenmill.run_folder.files.latest import refresh_latest, show_latest
 from tokenmill.run_folder.files.logs import discard_logs_of_deleted_run, upload_closed_logs, uploading_logs
 from tokenmill.run_folder.graph import Node, lay_out, refuse_foreign
@@ -135,7 +136,9 @@ def run_recipe(
         # 4. Choose the code that tasks will import, and note it in the run that step 3 has recorded.
         prepare_code(run_url, nodes, executor, is_successor=is_successor, kept=kept.values())
         # 5. Point the links in latest/ at the complete jobs. Step 3 may have given a job another folder.
+        # After a move, the records of where LoRA models have their bases are out of date too.
         linked = refresh_latest(run_url, kept)
+        refresh_bases(run_url)
         # 6. Tick until the run is over or this driver may leave.
         failed_before = [] if is_successor else _list_quarantined_jobs(nodes)
         driver = Driver(nodes, executor, lock)

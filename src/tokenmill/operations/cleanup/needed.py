@@ -91,9 +91,8 @@ class _Uses:
             else:
                 self.referred.add(list_referred(folder))
             # An adapter is useless without its base model.
-            self.read.add(
-                open_writers(url for url in list_job_bases(folder.url) if not url.startswith(folder.url))
-            )
+            bases = list_job_bases(folder.url)
+            self.read.add(open_writers(url for url in bases if not url.startswith(f"{folder.url}/")))
             if has_port(folder, "adapter") and not has_port(folder, "checkpoint"):
                 self.read.add(list_parents(folder))
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from tokenmill import storage
 from tokenmill.operations.cleanup.imports import may_be_last_copy
 from tokenmill.operations.cleanup.needed import NeededResults, is_complete
+from tokenmill.run_folder.files.bases import COPY_FOLDER
 from tokenmill.run_folder.files.layout import is_reference
 from tokenmill.run_folder.files.marks import mark_superseded
 from tokenmill.run_folder.files.paths import has_manifest
@@ -23,7 +24,7 @@ from tokenmill.run_folder.starts import read_starts
 from tokenmill.storage.names import MANIFEST_JSON
 
 _CHECKPOINT_PATH = re.compile(
-    rf"progress/(newest\.json|(kept/)?(step|best|merged)-[^/]+/(.+/)?{CHECKPOINT_FILE})"
+    rf"progress/(newest\.json|({COPY_FOLDER}|(kept/)?(step|best|merged)-[^/]+)/(.+/)?{CHECKPOINT_FILE})"
 )
 """Matches the paths of a job's checkpoint files, and of the file that names its newest checkpoint."""
 
@@ -92,11 +93,18 @@ def find_superseded(run_url: str, needed: NeededResults) -> tuple[list[Supersede
             deletable.append(SupersededJob(folder))
         else:
             reasons[folder.url] = "its records and data are the history of a later result"
-            paths = _list_weights(folder)
-            weights = [path for path in paths if not needed.keeps_checkpoint(folder, path.rpartition("/")[0])]
-            if weights:
+            if weights := _list_unneeded_weights(folder, needed):
                 deletable.append(SupersededJob(folder, weights))
     return deletable, reasons
+
+
+def _list_unneeded_weights(folder: JobFolder, needed: NeededResults) -> list[str]:
+    """Return the paths of a job's weights, without its permanent checkpoints and their copy of a base."""
+    paths = _list_weights(folder)
+    unneeded = [path for path in paths if not needed.keeps_checkpoint(folder, path.rpartition("/")[0])]
+    if unneeded == paths:
+        return paths
+    return [path for path in unneeded if not path.startswith(f"progress/{COPY_FOLDER}/")]
 
 
 def _list_weights(folder: JobFolder) -> list[str]:

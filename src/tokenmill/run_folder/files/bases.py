@@ -15,7 +15,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError, TokenmillError
 from tokenmill.run_folder.files.checkpoint_index import BASE_KEY, INDEX_NAME, read_index
-from tokenmill.run_folder.files.paths import parse_job_path
+from tokenmill.run_folder.files.paths import list_folder_names, locate_job_folder, parse_job_path
 from tokenmill.run_folder.files.places import Relocator, describe_place, resolve_links
 
 LOCATION_NAME = "base.json"
@@ -35,10 +35,34 @@ def digest_weights(index: Mapping[str, Any]) -> str:
 
 def record_base(folder: str, base_folder: str, run_url: str) -> None:
     """Record where the base of the checkpoint in ``folder`` is. The checkpoint belongs to ``run_url``."""
+    # Both paths are real paths. Otherwise a run below a symbolic link would take its own base for another
+    # run's, and a copy of the run would read the original.
+    base_folder = resolve_links(base_folder)
     writer = parse_job_path(base_folder)
-    place = describe_place(run_url, [writer.run_url] if writer else [])
-    location = {"folder": base_folder, "place": place}
-    storage.write_atomic(storage.join(folder, LOCATION_NAME), storage.dump_json(location, indent=1))
+    place = describe_place(run_url and resolve_links(run_url), [writer.run_url] if writer else [])
+    location = storage.dump_json({"folder": base_folder, "place": place}, indent=1)
+    url = storage.join(folder, LOCATION_NAME)
+    if not storage.exists(url) or storage.read_bytes(url) != location:
+        storage.write_atomic(url, location)
+
+
+def refresh_bases(run_url: str) -> None:
+    """Record where the bases of a local run's checkpoints are now, so that the runs can be moved again."""
+    if not storage.is_local(run_url):
+        return
+    for name in list_folder_names(run_url):
+        job_url = resolve_links(locate_job_folder(run_url, name))
+        # A base that is missing is reported by the code that reads it.
+        with contextlib.suppress(TokenmillError, OSError):
+            copies = [url for url in list_job_bases(job_url) if url.startswith(f"{job_url}/")]
+            for folder in [*list_adapted(job_url), *copies]:
+                _refresh_base(folder, run_url)
+
+
+def _refresh_base(folder: str, run_url: str) -> None:
+    index_url = storage.join(folder, INDEX_NAME)
+    if record := read_index(index_url).get(BASE_KEY):
+        record_base(folder, find_base_folder(index_url, record), run_url)
 
 
 def find_base_folder(index_url: str, record: Mapping[str, Any]) -> str:
@@ -55,13 +79,16 @@ def find_base_folder(index_url: str, record: Mapping[str, Any]) -> str:
             if digest_weights(read_index(storage.join(candidate, INDEX_NAME))) == record["sha256"]:
                 return candidate
             got = "a checkpoint with other weights"
+    repair = f"copy {LOCATION_NAME} into it from the result of any LoRA run on the same base model"
+    if candidates:
+        repair = f"restore the base's folder, or {repair}"
     raise InputError(
         "the base model of this LoRA model is missing",
         where=folder,
         expected=" in ".join([record["name"] or "the model that it was trained on", *candidates[-1:]]),
         got=got,
-        fix="restore that folder; for a model that needs no other folder, use tokenmill export MODEL FOLDER "
-        "before you delete or move its base",
+        fix=f"this folder has only adapters, so {repair}. For a model that needs no other folder, use "
+        "tokenmill export RUN FOLDER before you delete or move its base",
     )
 
 

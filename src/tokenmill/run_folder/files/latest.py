@@ -20,6 +20,8 @@ from collections.abc import Collection, Iterator, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
+from tokenmill.run_folder.files.bases import LOCATION_NAME
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.files.layout import MAX_ENTRIES, locate_job, subfolder_of
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import (
@@ -116,7 +118,8 @@ def show_latest(job_url: str) -> None:
 def _read_linkable_outputs(job_url: str) -> dict[str, list[tuple[str, str]]]:
     """Return the output files of a complete job by port, without the ports that were deleted for space.
 
-    Each file is a pair of its logical name within the port and its path within the job's folder.
+    Each file is a pair of its logical name within the port and its path within the job's folder. The file
+    that locates a LoRA model's base is no output, but is included, since a copy of the model needs it.
     """
     outputs_by_port: dict[str, list[tuple[str, str]]] = {}
     released = released_ports(job_url)
@@ -125,8 +128,18 @@ def _read_linkable_outputs(job_url: str) -> dict[str, list[tuple[str, str]]]:
         # A name with an empty part or ".." could place a link outside the folder.
         is_safe_name = {"", ".."}.isdisjoint(output["name"].split("/"))
         if port not in released and is_safe_name:
-            outputs_by_port.setdefault(port, []).append((name_in_port, output["path"]))
+            outputs_by_port.setdefault(port, []).extend(
+                _add_base_location(job_url, name_in_port, output["path"])
+            )
     return outputs_by_port
+
+
+def _add_base_location(job_url: str, name: str, path: str) -> list[tuple[str, str]]:
+    """Return an output's name and path, and for the index of a LoRA model also those of its ``base.json``."""
+    location_path = path.removesuffix(INDEX_NAME) + LOCATION_NAME
+    if os.path.basename(name) == INDEX_NAME and storage.exists(storage.join(job_url, location_path)):
+        return [(name, path), (name.removesuffix(INDEX_NAME) + LOCATION_NAME, location_path)]
+    return [(name, path)]
 
 
 def hide_latest(job_url: str) -> None:
