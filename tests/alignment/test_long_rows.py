@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tools.lib.alignment_jobs import VOWELS, files, run_task, task_of, write_model, write_rows, write_sizes
+from tools.lib.alignment_jobs import files, run_task, task_of, write_model, write_rows, write_sizes
 
 import tokenmill
 from tokenmill.alignment.configs import SamplingOptions, TuningConfig
@@ -171,10 +171,13 @@ def test_every_stage_of_a_recipe_takes_the_context_of_the_given_model(name):
 
 @pytest.mark.not_quick
 def test_training_continues_on_its_prompts_with_longer_answers(tmp_path, model):
-    write_rows(tmp_path / "rows.jsonl", [{"prompt": f"{number}", "answer": "1"} for number in range(8)])
+    def by_position(completions, **columns):
+        return list(range(len(completions)))
+
+    write_rows(tmp_path / "rows.jsonl", [{"prompt": f"{number}", "answer": "1"} for number in range(20)])
     inputs = {"model": model["checkpoint"][0].url.rpartition("/")[0], "tokenizer": model["tokenizer"][0].url}
     options = {"data": str(tmp_path / "rows.jsonl"), "batch_size": 4, "num_generations": 4}
-    overrides = {"examples.as_chat": False, "policy.rewards": [VOWELS]}
+    overrides = {"examples.as_chat": False, "examples.heldout_share": 0.5}
     run_dir = str(tmp_path / "run")
     tokenmill.run(
         "verifiable-rewards",
@@ -183,6 +186,7 @@ def test_training_continues_on_its_prompts_with_longer_answers(tmp_path, model):
         quiet=True,
         steps=1,
         max_new_tokens=2,
+        reward=by_position,
         overrides=overrides,
         **inputs,
         **options,
