@@ -229,9 +229,11 @@ def _write_documents(rows: Iterator[SampledRow], config: BatchConfig, task: Task
                 samples_writer.write(row.to_document())
             for document in _list_outputs(row, config, task, examples):
                 main_writer.write(document)
-            for document in _list_rejected(row, examples):
-                if rejected_writer is not None:
-                    rejected_writer.write(document)
+            rejected = list(_list_rejected(row, examples))  # the report shows them even without the port
+            if rejected_writer is None:
+                continue
+            for document in rejected:
+                rejected_writer.write(document)
     task.report.texts("Answers", items=examples.kept)
     task.report.texts("Rows without an answer", items=examples.rejected)
 
