@@ -302,22 +302,6 @@ def test_context_is_predicted_from_nested_and_default_trainer_options(prepared, 
     assert training.predict_model()[1] == context_tokens
 
 
-def test_resume_finds_the_judge_that_the_first_command_found_in_its_working_folder(monkeypatch):
-    invoke("run train.yaml --stop-at-step 2 --executor local --run-dir model")
-    Path("near_judge.py").write_text("def half(completions, **_):\n    return [0.5] * len(completions)\n")
-    write_lines("questions.jsonl", [{"prompt": "the cat", "completion": "sat"}])
-    tasks = "--tasks questions.jsonl --judge near_judge.py:half --no-chat --max-new-tokens 4 --shards 1"
-    with monkeypatch.context() as patch:
-        patch.syspath_prepend(Path.cwd())  # as in a script or a notebook
-        invoke(f"evaluate model --follow {tasks} --device cpu --executor local --run-dir scores")
-    invoke("resume model")
-
-    monkeypatch.delenv("PYTHONPATH", raising=False)
-    command = [Path(sys.executable).with_name("tokenmill"), "resume", Path("scores").absolute()]
-    subprocess.run(command, cwd="model", check=True)
-    assert list(read_scores("scores")) == [2, 4, 6, 8]
-
-
 @pytest.mark.parametrize(("flags", "array"), [("", "0-0"), ("--set benchmarks.resources.tasks=2", "0-1")])
 def test_follower_starts_one_task_for_a_few_documents_unless_more_are_asked_for(fake_slurm, flags, array):
     invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")

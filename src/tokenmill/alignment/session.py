@@ -240,7 +240,8 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     lengths = RowLengths.read(task.inputs("examples"))
     if lengths:
         lengths.check_dropped()
-        if isinstance(options, SamplingOptions):
+        # A comparison follows the training, whose prompts were chosen for the policy's answers.
+        if isinstance(options, SamplingOptions) and task.job.kind.role != "comparison":
             lengths.check_answer_space(options.max_new_tokens)
     mesh = options.parallel.mesh(task.world_size)
     device = choose_task_device(options.device, task)

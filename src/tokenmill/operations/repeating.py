@@ -21,7 +21,7 @@ from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.base.environment import use_variable, variable
-from tokenmill.errors import ConfigError, IdentityError, StorageError, TokenmillError
+from tokenmill.errors import ConfigError, IdentityError, StorageError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import write_private
 from tokenmill.executors.frozen.software import (
@@ -216,15 +216,11 @@ def use_stored_modules(run_url: str, software: RunSoftware, new_url: str) -> Ite
 def use_repeated_modules(run_url: str) -> Iterator[None]:
     """Put the modules that a repetition has unpacked first on the import path again.
 
-    Runs that are not repetitions have no such modules. The run's ``import_folders`` come last on the path. If
-    a missing module causes a ConfigError and a local run has stored that module, the error's fix is extended
-    with the command that unpacks it.
+    Runs that are not repetitions have no such modules. If a missing module causes a ConfigError and a local
+    run has stored that module, the error's fix is extended with the command that unpacks it.
     """
     modules_folder = storage.join(storage.absolute(run_url), _UNPACKED_MODULES_FOLDER)
-    with (
-        _first_on_path(modules_folder) if os.path.isdir(modules_folder) else contextlib.nullcontext(),
-        _last_on_path(_read_import_folders(storage.absolute(run_url))),
-    ):
+    with _first_on_path(modules_folder) if os.path.isdir(modules_folder) else contextlib.nullcontext():
         try:
             yield
         except ConfigError as error:
@@ -252,28 +248,6 @@ def _find_archive(run_url: str, error: BaseException) -> str:
         if any(name == f"{path}.py" or name.startswith(f"{path}/") for name in software.modules):
             return locate_archive(run_url, software.archive)
     return ""
-
-
-def _read_import_folders(run_url: str) -> list[str]:
-    """Return the folders in which the earlier drivers of a local run found modules, the latest first."""
-    if not storage.is_local(run_url):
-        return []
-    try:
-        entries = read_record(run_url).software
-    except (TokenmillError, OSError):  # the command itself reports a missing or damaged run
-        return []
-    return [folder for software in reversed(entries) for folder in software.import_folders]
-
-
-@contextlib.contextmanager
-def _last_on_path(folders: Sequence[str]) -> Iterator[None]:
-    """Append the folders that ``sys.path`` lacks, for the duration of the context."""
-    missing = [folder for folder in dict.fromkeys(folders) if folder not in sys.path]
-    sys.path.extend(missing)
-    try:
-        yield
-    finally:
-        sys.path[:] = [entry for entry in sys.path if entry not in missing]
 
 
 @contextlib.contextmanager

@@ -13,7 +13,7 @@ import sys
 import time
 import zipfile
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,7 +22,6 @@ from tokenmill import storage
 from tokenmill.base import system
 from tokenmill.base.code_digests import MAIN
 from tokenmill.commit import find_commit
-from tokenmill.config.custom import is_on_path
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.frozen.archives import SourceFile, archive_name, is_private, zip_of
 from tokenmill.executors.frozen.modules import UserModules
@@ -64,7 +63,6 @@ def record_software(
 
     software = replace(
         describe_installation(),
-        import_folders=_find_import_folders(files),
         executor=executor,
         snapshot=snapshot,
         archive=_store_modules(run_url, files) if files else "",
@@ -82,20 +80,6 @@ def record_software(
         )
     if record.software[-1:] != (software,):  # it differs from the last entry, or there is none
         write_record(run_url, replace(record, software=(*record.software, software)))
-
-
-def _find_import_folders(paths: Iterable[str]) -> tuple[str, ...]:
-    """Return those of the script's folder and the working folder that supply a top-level module in ``paths``.
-
-    A folder that a job's config names is left out, since that job finds its module by itself.
-    """
-    modules = [path.removesuffix(".py") for path in paths if path.endswith(".py") and "/" not in path]
-    if not modules:
-        return ()
-    folders = dict.fromkeys([os.path.abspath(sys.path[0]), os.getcwd()])
-    return tuple(
-        folder for folder in folders if any(is_on_path(name, f"{folder}/{name}.py") for name in modules)
-    )
 
 
 def _select_uploadable(files: Mapping[str, SourceFile]) -> tuple[dict[str, SourceFile], dict[str, str]]:

@@ -51,11 +51,6 @@ class RunSoftware:
     """The digests of the user's modules and the small files that they name, by path below ``PYTHONPATH``."""
     not_stored: Mapping[str, str] = field(default_factory=dict)
     """The reason for each piece of the user's code that is missing from the archive, by name."""
-    import_folders: tuple[str, ...] = field(default=(), compare=False)
-    """The working folder and the script's folder, if the driver imported ``modules`` from there.
-
-    ``python -m`` and scripts have these folders on ``sys.path``, but the command ``tokenmill`` does not.
-    """
 
 
 @dataclass(frozen=True, kw_only=True)
