@@ -69,6 +69,7 @@ NOT_IN_CASES = {
     # A dry run only notes a live driver.
     "executors/control/driver_lock.py:_locked_error": 1,
     # These depend on what happens after the start.
+    "backends/queues.py:cancel_waiting_launchers": 1,
     "backends/mpi/world.py:check_world": 1,
     "backends/slurm/cluster/limits.py:require_answers": 1,
     "backends/slurm/cluster/surplus.py:_release_dependents": 1,

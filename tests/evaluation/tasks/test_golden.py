@@ -133,6 +133,7 @@ def shown(item: Item | Problem) -> dict[str, Any]:
     fields = dataclasses.asdict(item)
     version, prefix, query = (fields.pop(key) for key in ("prompt_version", "prefix", "query"))
     del fields["id"], fields["task"]
+    assert not fields.pop("has_labels", False)  # only the user's own files have labels
     left = {key: value for key, value in fields.items() if value not in (None, (), "")}
     return {"version": version, "prompt": (prefix + query).split("\n"), **left}
 
