@@ -105,7 +105,7 @@ def _read_last_stage(url: str, place: str) -> tuple[LoraStage | None, Tuning]:
 
 
 def _read_result_stage(job: JobFolder, url: str, tuning: Tuning) -> tuple[LoraStage | None, Tuning]:
-    """Do the work of ``_read_last_stage`` for a job's output ``adapter``, which is in the folder ``url``."""
+    """Return the last LoRA stage and the history of a job's output ``adapter``, which is in ``url``."""
     result_url = job.at("progress", RESULT_FOLDER)
     result = tensor_files.open_folder(result_url) if has_index(result_url) else None
     # If the adapter's record lacks the fingerprint of the base model, the result may have it.

@@ -240,7 +240,8 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     lengths = RowLengths.read(task.inputs("examples"))
     if lengths:
         lengths.check_dropped()
-        # A comparison follows the training, whose prompts were chosen for the policy's answers.
+        # The prompts were kept for the policy's answers, and a comparison cannot choose them again. It is
+        # refused only while it samples, if a prompt and its answer exceed the model's learned positions.
         if isinstance(options, SamplingOptions) and task.job.kind.role != "comparison":
             lengths.check_answer_space(options.max_new_tokens)
     mesh = options.parallel.mesh(task.world_size)

@@ -216,7 +216,7 @@ class RunFollower:
         return find_open_following(self._run_url) is not None
 
     def has_news(self) -> bool:
-        """Release what is scored, and return whether the checkpoints have changed or the trainings ended."""
+        """Release the scored checkpoints. Return whether the checkpoints changed or the trainings ended."""
         state = self._read_state()
         if self._read_scores(state).keys() != self._published:
             self._publish(state)

@@ -113,7 +113,7 @@ def _check_references(recipe: Recipe, run_dir: str) -> None:
 
 
 def _list_judges(recipe: Recipe, sampler: Job) -> list[Job]:
-    """Return the jobs that judge a batch job's samples, except those told to tolerate unscored rows."""
+    """Return the jobs that judge a batch job's samples, except those that tolerate more unscored rows."""
     if not sampler.kind.is_built_in_for("batch_generation"):
         return []
     return [

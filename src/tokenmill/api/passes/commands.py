@@ -154,7 +154,7 @@ def list_source_problems(run_url: str, job: str = "") -> list[str]:
 
 
 def _check_bases(index_url: str, checked: set[str]) -> Iterator[str]:
-    """Yield the problems of a LoRA model's bases. ``checked`` has the bases that need no second look."""
+    """Yield the problems of a LoRA model's bases. ``checked`` has the digests of the bases seen so far."""
     try:
         record = read_index(index_url).get(BASE_KEY)
     except TokenmillError:  # as in `_check_sources`

@@ -2,8 +2,8 @@
 
     "My card was declined." ─▶ billing      ──▶   "My card was declined." ─▶ account, [billing] or shipping
 
-The *labels* of a file are the distinct answers of its rows. The model's answer is the likeliest label, so a
-model that has never seen the labels is not scored 0 for its format. ``manager`` uses this module.
+The *labels* of a file are the distinct answers of its rows. The model's answer is the most likely label, so
+a model that has never seen the labels is not scored 0 for its format. ``manager`` uses this module.
 """
 
 import dataclasses

@@ -269,7 +269,7 @@ def _reasoning(answer: Answer) -> str:
 
 
 def read_sample(answer: Answer, config: BatchConfig) -> SampledAnswer:
-    """Return what the output rows need of an answer or a failure."""
+    """Return the text, the finish reason and the tokens of an answer, or else its failure."""
     if "reason" in answer:
         return SampledAnswer(failure=answer)
     text, finish_reason = answer_text(answer)
