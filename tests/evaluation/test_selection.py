@@ -180,6 +180,17 @@ def test_selection_skips_failed_samples_prefers_finished_ones_and_makes_no_pair_
         choose_samples(row, [None, 1, 1, 1], config)
 
 
+def test_answer_that_was_cut_off_is_the_best_only_on_request():
+    cut = SampledAnswer(text="a", finish_reason="length")
+    row = build_row(cut, SampledAnswer(text="b", finish_reason="stop"))
+    config = SampleSelectionConfig(judge="exact", select="best")
+    assert choose_samples(row, [2, 1], config) == [1]
+    with pytest.raises(RowError, match="cut_off"):
+        choose_samples(build_row(cut), [1], config)
+    config = SampleSelectionConfig(judge="exact", select="best", keep_cut_off=True)
+    assert choose_samples(row, [2, 1], config) == [0]
+
+
 def test_kept_row_has_its_reasoning_and_a_prompt_that_looks_like_a_conversation_stays_one_message():
     prompt = "Human: Hi.\n\nAssistant: Hello."
     kept = build_kept_row(build_row(SampledAnswer(text="4", reasoning="2 + 2"), prompt=prompt), [1], [0])

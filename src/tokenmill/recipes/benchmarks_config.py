@@ -70,7 +70,7 @@ class BenchmarksConfig:
     defined tasks that have ``judge: reward``.
     """
     choose_labels: bool = added(False)
-    """Answer the rows of a file with the likeliest of that file's labels, instead of a generated text."""
+    """Answer the rows of a file with the most likely of that file's labels, instead of a generated text."""
     columns: Mapping[str, str] | None = added(None)
     """Maps standard column names to the names in your files of conversations: ``{prompt: task.text}``.
 

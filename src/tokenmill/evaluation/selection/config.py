@@ -33,6 +33,8 @@ class SampleSelectionConfig:
 
     If it is not set, a checker must have found the answer right, and any score of a function will do.
     """
+    keep_cut_off: bool = False
+    """Let an answer that was cut off be the best one, as for labels of a fixed number of tokens."""
     writer: WriterConfig = field(default_factory=WriterConfig)
     """Writer options. Prompts that are left out go to the output for rejected rows, with the reason."""
 

@@ -107,8 +107,6 @@ class _Selector:
             return
         self._main_writer.write(build_kept_row(row, scores, chosen))
         self._task.counters.add("judge/documents_out", 1)
-        if row.answers[chosen[0]].finish_reason == "length":
-            self._task.counters.add("judge/best_cut", 1)
 
     def _reject(self, row: SampledRow, reason: str, error: str) -> None:
         self._task.counters.add(f"judge/dropped/{reason}", 1)

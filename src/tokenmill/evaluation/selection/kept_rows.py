@@ -30,7 +30,8 @@ def choose_samples(
 ) -> list[int]:
     """Return the index of a row's best sample, and for a pair also that of its worst.
 
-    Among equal scores, a finished answer comes before one that was cut off, and then the earlier sample.
+    By default the best sample is a finished one, since any other would teach a model to stop early.
+    Among equal scores, a finished answer comes first, and then the earlier sample.
 
     Raises:
         RowError: the prompt is left out.
@@ -38,12 +39,15 @@ def choose_samples(
     scored = {index: score for index, score in enumerate(scores) if score is not None}
     if not scored:
         raise RowError("no_answer", "none of its samples has an answer")
-    candidates = sorted(scored, key=lambda index: row.answers[index].finish_reason == "length")
-    best = max(candidates, key=scored.__getitem__)
+    finished = [index for index in scored if row.answers[index].finish_reason != "length"]
+    candidates = [*finished, *(index for index in scored if index not in finished)]
+    if not (finished or config.keep_cut_off):
+        raise RowError("cut_off", "all its answers were cut off; for longer ones, raise --max-new-tokens")
+    best = max(candidates if config.keep_cut_off else finished, key=scored.__getitem__)
     if config.min_score is not None and scored[best] < config.min_score:
         raise RowError("below_min_score", f"its best score is {scored[best]:g}")
     if config.min_score is None and not names_function(config.judge) and not scored[best]:
-        raise RowError("no_right_answer", "none of its samples is right")
+        raise RowError("no_right_answer", "none of its finished samples is right")
     if config.select == "best":
         return [best]
     # A judge that is not deterministic may give two scores to one text, which would make no pair.

@@ -85,7 +85,7 @@ class ConversationsConfig:
     A name may contain the wildcard ``*``.
     """
     choose_labels: bool = added(False)
-    """Answer each row with the likeliest of its file's labels, which are the distinct answers of the file."""
+    """Answer with the most likely of its file's labels, which are the distinct answers of the file."""
 
     def __post_init__(self) -> None:
         # This judge would run each row's own solution as the tests, and those would always pass.

@@ -27,8 +27,6 @@ _TEXT_WARNINGS = {
     "batch/rows_failed": "The answer is empty in {} that failed; the output `rejected` has the reasons.",
     "batch/rows_cut": "The answer was cut off in {}. For longer answers: --max-new-tokens N.",
     "judge/rows_without_reference": "The judge found no right answer in {}, whose samples have no score.",
-    "judge/best_cut": "The kept answer was cut off in {}, so a model would learn to stop early. For longer "
-    "answers: --max-new-tokens N.",
 }
 """The warning for each prefix of counter names. ``{}`` is replaced by the number of documents or samples."""
 

@@ -24,6 +24,7 @@ def build_sample_figures(job: str, counters: Mapping[str, float]) -> list[dict[s
         report.warn(
             f"Warnings of {job}",
             "No prompt was kept, so there is nothing to train on. To read the samples with their scores: "
-            "--keep all. For more varied samples, raise --samples or --temperature.",
+            "--keep all. For more varied samples, raise --samples or --temperature. If the answers were cut "
+            "off, raise --max-new-tokens.",
         )
     return report.figures
