@@ -138,7 +138,8 @@ def run_recipe(
         # 5. Point the links in latest/ at the complete jobs. Step 3 may have given a job another folder.
         # After a move, the records of where LoRA models have their bases are out of date too.
         linked = refresh_latest(run_url, kept)
-        refresh_bases(run_url)
+        if any(job.kind.is_tuning for job in recipe.jobs):
+            refresh_bases(run_url)
         # 6. Tick until the run is over or this driver may leave.
         failed_before = [] if is_successor else _list_quarantined_jobs(nodes)
         driver = Driver(nodes, executor, lock)
