@@ -65,6 +65,7 @@ _SCHEMA_CHANGES = {
     "NgramIndexConfig.properties.document_languages": "Every script is matched without the option.",
     "NgramIndexConfig.properties.split_by_script": "Every script is matched without the option.",
     "PiiConfig.properties.phones.$ref": "The option also accepts null.",
+    "PrepareConfig.properties.max_tokens.$ref": "The option also accepts auto.",
     "Job.properties.former_config": "Editions are gone.",
     "ParallelConfig.properties.shard_optimizer": "The option is gone.",
 }
