@@ -362,7 +362,7 @@ def _build_section(config: FollowingConfig) -> dict[str, Any]:
 def _check_in_advance(following: Job, config: FollowingConfig, trainings: Sequence[FollowedTraining]) -> None:
     """Check the options and the rows, and download the benchmarks, before the first checkpoint exists.
 
-    The first round may be planned on a compute node, where nobody sees an error and there may be no internet.
+    The first round may be planned on a compute node, where errors go unseen and there may be no internet.
     """
     # The members of a sweep usually share their tokenizer and context length, and are then checked once.
     training_by_model = {training.predict_model(): training for training in reversed(trainings)}

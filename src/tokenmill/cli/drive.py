@@ -69,7 +69,7 @@ def drive(
                 run_dir, controller, detach=detach, typed_placement=placement, telling=telling, output=output
             )
     except Exception as error:
-        # Nobody reads a controller's log, so the error is saved for `tokenmill status`.
+        # Users rarely read a controller's log, so the error is saved for `tokenmill status`.
         text = str(error) if isinstance(error, TokenmillError) else f"{type(error).__name__}: {error}"
         with contextlib.suppress(TokenmillError, OSError):  # failing storage must not hide the first error
             text = clean_text(redactor_of(run_dir).text(text))

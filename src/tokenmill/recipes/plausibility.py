@@ -13,11 +13,11 @@ from dataclasses import dataclass, replace
 from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
+from tokenmill.run_folder.jobs.kinds import TUNING_ROLES
 from tokenmill.run_folder.jobs.ports import EntryRole
 from tokenmill.run_folder.reporting.units import counted
 
-_TUNING_ROLES = ("sft", "dpo", "reward_model", "reinforcement")
-_TRAINING_ROLES = ("pretraining", *_TUNING_ROLES)
+_TRAINING_ROLES = ("pretraining", *TUNING_ROLES)
 _MAX_RATE = 1.0
 """AdamW and Muon move each weight by about the learning rate in a step, and weights are smaller than 1."""
 _MAX_SCALED_RATE = 100.0
@@ -106,7 +106,7 @@ def check_validation_files(role: EntryRole, options: object, request: EstimateRe
     examples = request.origins.get("examples")
     if role.name == "pretraining":
         _check_heldout_shards(options, request)
-    elif role.name in _TUNING_ROLES and examples:
+    elif role.name in TUNING_ROLES and examples:
         _check_heldout_rows(examples)
 
 
@@ -140,7 +140,7 @@ def _check_learning_rate(
             fix=f"did you mean --lr {_negate_exponent(rate) or '3e-4'}?",
         )
     max_usual_rate = _MAX_USUAL_RATE
-    model = config_at(request.origins.get("checkpoint")) if role.name in _TUNING_ROLES else None
+    model = config_at(request.origins.get("checkpoint")) if role.name in TUNING_ROLES else None
     if model and model.num_parameters >= _MIN_PUBLISHED_PARAMETERS and kind != "muon":
         max_usual_rate = _MAX_USUAL_TUNING_RATE
     if rate > max_usual_rate and not is_scaled:

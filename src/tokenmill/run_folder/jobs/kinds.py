@@ -44,6 +44,8 @@ _MODEL: Mapping[str, PortContent] = {
     "metrics": "numbers",
 }
 _SCORES: Mapping[str, PortContent] = {"details": "text", "results": "numbers"}
+TUNING_ROLES = ("sft", "dpo", "reward_model", "reinforcement")
+"""The roles of the jobs that fine-tune a model."""
 ROLE_FACTS: Mapping[str, RoleFacts] = {
     "": RoleFacts("", "unknown"),
     "script": RoleFacts("", "unknown"),
@@ -159,7 +161,7 @@ class JobKind:
     @property
     def is_tuning(self) -> bool:
         """Whether the job fine-tunes a model."""
-        return self.role in ("sft", "dpo", "reward_model", "reinforcement")
+        return self.role in TUNING_ROLES
 
     @property
     def is_training(self) -> bool:
