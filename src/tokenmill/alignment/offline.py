@@ -175,9 +175,9 @@ class Offline:
         if self._num_drawn:
             mean = self._num_drawn[-1] / self.num_steps
             batch += f" (a mean of {mean:,.1f} examples)"
-        epochs = "not used" if config.num_steps else config.num_epochs
+        epochs = "" if config.num_steps else f"num_epochs {config.num_epochs}, "
         text = (
-            f"{count:,} examples{heldout}: {batch}, num_epochs {epochs}, "
+            f"{count:,} examples{heldout}: {batch}, {epochs}"
             f"{self.num_steps:,} steps, learning_rate {config.learning_rate:g}"
         )
         self._task.log.info("%s", text)

@@ -15,8 +15,11 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.config.differences import find_differences
 from tokenmill.config.values import load_entry
+from tokenmill.config.yaml_values import load_yaml
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import continuation_of
+from tokenmill.recipes import find_recipe
+from tokenmill.recipes.flags.declared import read_options
 from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -30,8 +33,11 @@ _NUM_STEPS = "num_steps"
 _NOT_SET = "not set"
 
 
-def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
-    """Return a message for each job that differs from its record in ``run_dir``, which need not exist."""
+def changed_jobs(recipe: Recipe, run_dir: str, file: str = "") -> list[str]:
+    """Return a message for each job that differs from its record in ``run_dir``, which need not exist.
+
+    With the recipe's ``file``, an option that has a flag of another name is called by that flag.
+    """
     if not is_run(run_dir):
         return []
     run = read_run(run_dir)
@@ -46,7 +52,7 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
         if changes := _find_changes(recorded_jobs[name], node.job):
             is_same_job = node.identity in recorded_identities
             has_new_identity |= not is_same_job
-            sentences.append(_describe_changes(node, changes, is_same_job=is_same_job))
+            sentences.append(_describe_changes(node, changes, _name_flags(file), is_same_job=is_same_job))
     if has_new_identity:
         sentences.append(
             "(earlier results are kept: to return to them, run the earlier command with the same --set flags)"
@@ -90,12 +96,24 @@ def refuse_other_inputs(recipe: Recipe, folder: str) -> None:
             )
 
 
-def _describe_changes(node: Node, changes: Mapping[str, tuple[Any, Any]], *, is_same_job: bool) -> str:
+def _name_flags(file: str) -> dict[str, str]:
+    """Return the flags that a recipe file declares under another name than their option, by the full key."""
+    options = read_options(load_yaml(find_recipe(file))) if file else {}
+    return {
+        option.key: f"--{name}"
+        for name, option in options.items()
+        if option and isinstance(option.key, str) and not option.key.endswith(name.replace("-", "_"))
+    }
+
+
+def _describe_changes(
+    node: Node, changes: Mapping[str, tuple[Any, Any]], flags: Mapping[str, str], *, is_same_job: bool
+) -> str:
     """Return the message that lists a job's changes and says what happens to its earlier work."""
-    shown = [
-        f"{key} was {shorten(old)}, is {shorten(new)}"
-        for key, (old, new) in list(changes.items())[:_MAX_SHOWN]
-    ]
+    shown = []
+    for key, (old, new) in list(changes.items())[:_MAX_SHOWN]:
+        name = flags.get(f"jobs.{node.job.name}.config.{key}", key)
+        shown.append(f"{name} was {shorten(old)}, is {shorten(new)}")
     more = f" and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
     if is_same_job:
         consequence = "it stays the same job, and keeps the work that it has done"

@@ -121,6 +121,7 @@ from tokenmill.operations.planning.needs import estimate_seconds
 from tokenmill.operations.planning.planned_times import save_planned_seconds
 from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
+from tokenmill.operations.run_summary import print_summary
 from tokenmill.operations.tables import print_completion, print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.recipes.loading import describe_conflicts
@@ -265,7 +266,8 @@ def load_run(
         refuse_outdated_checkpoints(parse_overrides(command.overrides), run_dir)
     loaded = load_for_run(recipe, command.overrides, run_dir, may_omit_robots=manner.keep_old_inputs)
     loaded = releasing(loaded) if manner.release else loaded
-    for line in describe_conflicts(recipe, full_overrides):
+    is_launcher = bool(placement.batch_script or placement.requeue)
+    for line in describe_conflicts(recipe, full_overrides, is_launcher=is_launcher):
         print(f"warning: {line}", file=sys.stderr)
     if not output.quiet and not output.json:
         for line in recipes.replaced_mappings(recipe, overrides):
@@ -497,7 +499,7 @@ def _print_changes(run: RecipeRun) -> list[str]:
     """Print and return the config changes since the run's last start, and warn about stale modules."""
     if not run.shows_changes:
         return []
-    changes = [] if run.is_recorded else changed_jobs(run.recipe, run.run_dir)
+    changes = [] if run.is_recorded else changed_jobs(run.recipe, run.run_dir, run.file)
     starts = [] if run.is_recorded else describe_training_starts(run.recipe, run.run_dir)
     if run.resumption is None and not run.is_recorded:
         starts += describe_branches(run.recipe, run.run_dir)
@@ -803,7 +805,7 @@ def _drive_and_report(
             report_url = reports.write_report(run_dir, notifier.redactor)
             notifier.count_warnings()
             if arguments.shows_results or error is not None:
-                _show_results(run_dir, final_views, report_url, error, output, details=arguments.details)
+                _show_results(run_dir, final_views, report_url, error, output, arguments)
 
 
 def _show_results(
@@ -812,26 +814,34 @@ def _show_results(
     report_url: str,
     error: BaseException | None,
     output: Output,
-    *,
-    details: bool,
+    arguments: DriverArguments,
 ) -> None:
-    """Print the final state of the jobs, the bill and the results, as text or as JSON."""
+    """Print the final state of the jobs, the bill and the results: as a summary, in detail, or as JSON."""
     report = storage.read_json(storage.join(run_dir, "report.json"))
     value = {"run": run_dir, "report": report_url, "jobs": [plain(view) for view in views]}
     value |= {"funnel": report["funnel"], "sources": report.get("sources", []), "results": results_of(report)}
 
     def print_text() -> None:
-        # A JobError already lists why jobs failed, so the table of jobs then leaves the reasons out.
-        bill = report["bill"]
-        is_brief = output.is_brief(details=details)
+        is_brief = not arguments.details
         is_clean = all(view.status.state == "complete" and not view.status.failed for view in views)
         if is_brief and is_clean and error is None:
             print_completion(views)
         else:
-            print_views(views, has_reasons=not isinstance(error, JobError))
-        print_bill(bill)
-        print_results(report)
-        print(f"\nreport: {report_url}")
-        print_next(report, run_dir, is_brief=is_brief, is_chat=has_converted_chat_model(run_dir))
+            # A JobError already lists why jobs failed, so the table of jobs then leaves the reasons out.
+            print_views(views, has_reasons=not isinstance(error, JobError), is_brief=is_brief)
+        print_bill(report["bill"], is_brief=is_brief)
+        if is_brief:
+            print_summary(report)
+            print(f"\nsee the whole report: tokenmill report {shlex.quote(run_dir)}")
+        else:
+            print_results(report)
+            print(f"\nreport: {report_url}")
+        print_next(
+            report,
+            run_dir,
+            is_brief=is_brief,
+            is_chat=has_converted_chat_model(run_dir),
+            has_output_file=arguments.output_request is not None,
+        )
 
     output.show(value, print_text, quiet=report_url)

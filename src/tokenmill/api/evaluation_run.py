@@ -94,7 +94,7 @@ def score_models(
             else {name: model.run for name, model in models.items()}
         )
         row_warnings = _list_trained_row_warnings(runs, section)
-        evaluation = show_scores(run_dir, origins, row_warnings, output)
+        evaluation = show_scores(run_dir, origins, row_warnings, output, details=options.details)
     if write_scores:
         write_scores(evaluation)
     if options.output_items and evaluation.rows:

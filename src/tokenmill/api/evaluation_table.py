@@ -18,6 +18,7 @@ from tokenmill.errors import IdentityError
 from tokenmill.evaluation.analysis import confusions, score_table, scorecard
 from tokenmill.evaluation.analysis.comparison import Comparison, read_comparison
 from tokenmill.evaluation.analysis.leaderboard import COMPARISON_FILE, shorten_title
+from tokenmill.evaluation.analysis.short_scores import shorten_results
 from tokenmill.evaluation.clean import table as clean_table
 from tokenmill.executors.references.weights_origin import WeightsOrigin
 from tokenmill.operations.results import CLEAN_SCORES_TITLE
@@ -95,11 +96,17 @@ class Evaluation:
 
 
 def show_scores(
-    run_dir: str, origins: Mapping[str, WeightsOrigin], of_rows: Sequence[str], output: Output
+    run_dir: str,
+    origins: Mapping[str, WeightsOrigin],
+    of_rows: Sequence[str],
+    output: Output,
+    *,
+    details: bool,
 ) -> Evaluation:
     """Print the scores of an evaluation run, copy its HTML page to ``scores.html``, and return the scores.
 
-    ``of_rows`` holds warnings about models that were trained on the evaluated rows.
+    ``of_rows`` holds warnings about models that were trained on the evaluated rows. Without ``details``,
+    the text is a summary.
     """
     folders = folders_of(storage.absolute(run_dir))
     job_urls = {name: folder.url for name, folder in folders.items()}
@@ -136,7 +143,11 @@ def show_scores(
     )
 
     def print_text() -> None:
-        _print_scores(shorten_title(ranking_folder.job.config["title"]), results, comparison)
+        shown = results if details else shorten_results(results)
+        _print_scores(shorten_title(ranking_folder.job.config["title"]), shown, comparison)
+        if details:
+            _print_confusions(results)
+        _print_notes(shown, details=details)
         if searches:
             _print_clean_scores(searches)
         for warning in warnings:
@@ -202,9 +213,8 @@ def _print_clean_scores(searches: clean_table.Searches) -> None:
 
 
 def _print_scores(title: str, results: scorecard.Models, comparison: Comparison) -> None:
-    """Print the table of scores, its notes and the confusion matrices, fitted to the terminal's width."""
-    width = shutil.get_terminal_size((_DEFAULT_WIDTH, 0)).columns
-    layout = score_table.lay_out(results, comparison, width)
+    """Print the table of scores at the terminal's width, and the sentences that compare the models."""
+    layout = score_table.lay_out(results, comparison, _measure_width())
     has_shares = any(row.is_share for row in scorecard.rows_of(results))
     unit = ": scores in percent, with standard errors" if has_shares else ""
     print(f"\n{title}{unit}\n")
@@ -220,10 +230,21 @@ def _print_scores(title: str, results: scorecard.Models, comparison: Comparison)
         print_wrapped(sentence)
     if sentences:
         print()
-    for heading, table in confusions.list_short_tables(results, width):
+
+
+def _measure_width() -> int:
+    return shutil.get_terminal_size((_DEFAULT_WIDTH, 0)).columns
+
+
+def _print_confusions(results: scorecard.Models) -> None:
+    for heading, table in confusions.list_short_tables(results, _measure_width()):
         print_wrapped(heading)
         print_table(*table)
         print()
-    counts = score_table.shorten_notes(scorecard.describe_counts(results))
-    for note in (*scorecard.describe_extremes(results), *counts):
+
+
+def _print_notes(results: scorecard.Models, *, details: bool) -> None:
+    """Print the counts of doubtful answers, and with ``details`` the intervals of scores of 0 or 100."""
+    extremes = scorecard.describe_extremes(results) if details else []
+    for note in (*extremes, *score_table.shorten_notes(scorecard.describe_counts(results))):
         print_wrapped(f"note: {note}")

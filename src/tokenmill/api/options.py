@@ -22,8 +22,7 @@ DetailsOption = Annotated[
     bool,
     typer.Option(
         "--details",
-        help="Show all jobs, outputs and batch scripts. If the output goes to a pipe or a file, they are "
-        "shown even without this flag, but with only the first script of each job.",
+        help="Show all jobs, tables and outputs instead of a summary. A dry run shows all batch scripts.",
     ),
 ]
 SmokeTestOption = Annotated[
@@ -98,7 +97,7 @@ class Output:
                 table()
 
     def is_brief(self, *, details: bool) -> bool:
-        """Return whether to shorten the output, which is so at a terminal unless details are requested."""
+        """Return whether to shorten a plan. A plan in a file or a pipe keeps its details, as a record."""
         return sys.stdout.isatty() and not (details or self.json or self.quiet)
 
 

@@ -155,6 +155,11 @@ def generate(
             _write_answers(output_path, rows, results, file)
         sys.stdout.flush()  # so that the notes follow the answers, even if both streams go to one file
         _print_truncated(sequences, batcher.max_tokens)
+        has_empty_answer = not all(result["text"].strip() for result in results)
+        if is_plain and has_empty_answer and loaded.tokenizer.special.chat_template:
+            print_note(
+                "[the model gave an empty answer to plain text; to ask it with its chat template, add --chat]"
+            )
         if not (output.quiet or output.json):
             print_note(_describe_sampling(text_options), is_dim=True)
         print_accepted(batcher, model_options)

@@ -6,8 +6,8 @@ It is called often, so it imports as little as possible.
 import contextlib
 import sys
 import time
-from collections.abc import Sequence
-from dataclasses import asdict
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
 from typing import Annotated, Any
 
 import typer
@@ -37,7 +37,7 @@ from tokenmill.operations.runs.listing import MAX_DEPTH, RunSummary, RunWatch, f
 from tokenmill.operations.runs.remaining import RunEta, estimate_run
 from tokenmill.operations.runs.table import live_runs, print_runs, run_label
 from tokenmill.operations.sweep import print_sweep, summarise_sweep
-from tokenmill.operations.tables import print_events, print_trainings, print_views
+from tokenmill.operations.tables import choose_listed, print_events, print_trainings, print_views
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.run_folder.files.paths import is_run
@@ -49,6 +49,28 @@ _WATCH_SECONDS = 2.0
 _RUN_LIST_POLL_SECONDS = 10.0
 """Pause between two polls of a list of runs. Each poll searches the folders and may query SLURM."""
 _NUM_SHOWN_EVENTS = 5
+_PRESENT_SECONDS = 3600.0
+"""Without ``--details``, an event that is older than this is only counted."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class StatusOptions:
+    """The options that choose what ``tokenmill status`` shows of a run."""
+
+    job: Annotated[str, typer.Option("--job", metavar="NAME", help="Show the progress of only this job.")] = (
+        ""
+    )
+    checkpoints: Annotated[
+        bool,
+        typer.Option(
+            "--checkpoints",
+            help="List the checkpoints of the training jobs, and the history of option changes.",
+        ),
+    ] = False
+    details: Annotated[
+        bool,
+        typer.Option("--details", help="Show all jobs of a run, its bill, its goodput and its past events."),
+    ] = False
 
 
 @command
@@ -69,27 +91,23 @@ def status(
     prometheus: PrometheusOption = "",
     *,
     folders: Annotated[list[str] | None, typer.Argument(help="More runs, or folders with runs.")] = None,
-    job: Annotated[
-        str, typer.Option("--job", metavar="NAME", help="Show the progress of only this job.")
-    ] = "",
-    checkpoints: Annotated[
-        bool,
-        typer.Option(
-            "--checkpoints",
-            help="List the checkpoints of the training jobs, and the history of option changes.",
-        ),
-    ] = False,
+    options: StatusOptions,
     output: Output,
 ) -> None:
-    """Show the progress, resource usage and events of a run, or list the runs in a folder.
+    """Show the progress and the present trouble of a run, or list the runs in a folder.
 
     With --quiet, only the states are printed.
     """
     run_dir = find_default_runs() if run_dir is None else run_dir
-    if checkpoints:
+    job = options.job
+    if options.checkpoints:
         _show_checkpoints(run_dir, job, output, has_other_options=bool(folders or watch or prometheus))
     elif not folders and is_run(storage.absolute(run_dir)):
-        _show_run(run_dir, prometheus, output, job, watch=watch)
+        _show_run(run_dir, prometheus, output, job, watch=watch, details=options.details)
+    elif options.details:
+        raise ConfigError(
+            "--details needs a single run", where="--details", got="a list of runs", fix="name one run"
+        )
     else:
         _show_runs([run_dir, *(folders or ())], prometheus, output, job, watch=watch)
 
@@ -168,7 +186,7 @@ def _poll_runs(watches: dict[str, RunWatch]) -> list[RunSummary]:
     return sorted(poll_all(list(watches.values())), key=lambda summary: summary.created)
 
 
-def _show_run(run_dir: str, prometheus: str, output: Output, job: str, *, watch: bool) -> None:
+def _show_run(run_dir: str, prometheus: str, output: Output, job: str, *, watch: bool, details: bool) -> None:
     if job:
         folders_of(run_dir, job)  # refuses an unknown job
     watcher = Watcher(run_dir)
@@ -216,21 +234,20 @@ def _show_run(run_dir: str, prometheus: str, output: Output, job: str, *, watch:
         bill = make_bill(run_url, refresh_records(run_url), watcher.trackers)
 
     def print_text() -> None:
-        print_views(views)
+        print_views(views, is_brief=not details)
         if eta.label:
             print(f"whole run: {eta.label}")
         if controller:
             print(f"controller: {controller_label(controller)}")
         if controller_error:
             print(f"the last controller ended with an error: {controller_error}")
-        print_bill(bill)
-        print_trainings(views)
-        for name, changes in list_changes_of_run(run_dir, job).items():
-            print_changes(name, changes)
+        print_bill(bill, is_brief=not details)
+        print_trainings(views if details else _select_trainings(views, sweep), is_brief=not details)
         for line in describe_paused_evaluations(folders_of(run_dir, job).values()):
             print(line)
-        print_superseded(superseded)
-        print_events(events)
+        if details:
+            _print_history(run_dir, job, superseded)
+        print_events(events if details else _keep_present(events, job_states, run_state))
         if sweep:
             print_sweep(sweep)
 
@@ -241,6 +258,35 @@ def _show_run(run_dir: str, prometheus: str, output: Output, job: str, *, watch:
 def _select_views(views: list[JobView], job: str) -> list[JobView]:
     """Return the view of the job ``job``, or all views if ``job`` is empty."""
     return [view for view in views if job in ("", view.status.name)]
+
+
+def _print_history(run_dir: str, job: str, superseded: Sequence[Mapping[str, Any]]) -> None:
+    """Print the changes of the training jobs' options, and the models that later ones have superseded."""
+    for name, changes in list_changes_of_run(run_dir, job).items():
+        print_changes(name, changes)
+    print_superseded(superseded)
+
+
+def _select_trainings(views: list[JobView], sweep: Mapping[str, Any] | None) -> list[JobView]:
+    """Return the jobs whose steps a brief status shows. A sweep's table describes its complete members."""
+    if sweep is None:
+        return views
+    return [view for view in choose_listed(views) if view.status.state != "complete"]
+
+
+def _keep_present(events: Mapping[str, Any], job_states: Mapping[str, str], run_state: str) -> dict[str, Any]:
+    """Return the result of ``collect_events`` with only the recent events that may still be a trouble.
+
+    A restart is over once it is recorded. While its cause matters, the job's own message names it.
+    """
+    present = [
+        event
+        for event in events["recent"]
+        if event["kind"] != "restart"
+        and job_states.get(event["job"], run_state) != "complete"
+        and time.time() - event["time"] < _PRESENT_SECONDS
+    ]
+    return {**events, "recent": present}
 
 
 def _watch(run_dir: str, watcher: Watcher, prometheus: str, job: str) -> list[JobView]:

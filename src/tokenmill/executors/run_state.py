@@ -16,7 +16,7 @@ from tokenmill.executors.launch import is_queued
 from tokenmill.executors.waiting.dependency import RunDependency, read_open_dependency
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.executors.waiting.submissions import QueueAnswer, list_launcher_jobs, submission_of
-from tokenmill.run_folder.evidence.last_failure import describe_last_failure
+from tokenmill.run_folder.evidence.last_failure import describe_last_failure, is_overcome
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
@@ -221,10 +221,12 @@ def _following_state(folder: JobFolder, queue: QueueAnswer | None, *, is_driven:
 
 
 def _with_last_failure(folder: JobFolder, message: str) -> str:
-    """Append the last failure of a gang to a status message, unless the message already contains it."""
+    """Append the last failure of a gang to a status message, while that failure is the present trouble."""
     is_gang = folder.record["job"].get("layout") == "gang"
     failure = describe_last_failure(folder.url) if is_gang else ""
-    return message if failure in message else _join_messages(message, failure)
+    if failure in message or is_overcome(folder.url, folder.read_first_ranks()):
+        return message
+    return _join_messages(message, failure)
 
 
 def _read_refusal(folder: JobFolder) -> str:

@@ -1,6 +1,6 @@
 """Select and print the results of a run: losses, scores and generated texts.
 
-The driver prints these results when a run ends, and `tokenmill report` prints them again.
+`tokenmill report` and ``--details`` print all these results. ``run_summary`` prints the main ones.
 
     report.json ──results_of──> figures ──print_results──> text that fits the terminal
 
@@ -52,17 +52,21 @@ SCORES_NOTE_TITLE = "Note on the scores"
 CLEAN_SCORES_TITLE = "Scores on unseen items"
 CLEAN_SCORES_NOTE_TITLE = "Note on the unseen items"
 CONFUSIONS_TITLE = "Confusions of "
+GENERATED_TITLE = "Generated text"
+GENERATED_HEADING = "Generated text, the prompt in brackets"
+ROW_OUTCOME_COLUMNS = ["outcome", "rows"]
+"""The columns of the table that counts the kept and the dropped rows of a fine-tuning dataset."""
 UNTRAINED_ROW = "the untrained model"
 """Label of the baseline row in a table that compares held-out loss before and after training."""
 _EVALUATION_TABLES = ("Held-out text", "Centered accuracy", "Multiple choice", "Written answers")
 """Title prefixes of an evaluation's tables; a model's name may follow."""
 _SCORE_TABLES = ("Held-out loss", *_EVALUATION_TABLES)
-_SCORECARD_TITLE = "Scores by benchmark"
+SCORECARD_TITLE = "Scores by benchmark"
 """Title of the scorecard, the table of all of a recipe's ``benchmarks``.
 
 It replaces the tables of the single evaluation jobs, which do not name the model.
 """
-SCORE_TITLES = (*_SCORE_TABLES, _SCORECARD_TITLE, CHANGES_TITLE, TASKS_TITLE, VERDICT_TITLE)
+SCORE_TITLES = (*_SCORE_TABLES, SCORECARD_TITLE, CHANGES_TITLE, TASKS_TITLE, VERDICT_TITLE)
 """Title prefixes of the tables that say how good a model is."""
 _SCORECARD_JOB_PREFIXES = ("evaluate-", "results-", "lm-eval-", "leaderboard")
 """Name prefixes of the jobs whose tables the scorecard replaces."""
@@ -120,7 +124,7 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
                 continue  # the title does not name the sweep member, so only the job's section shows it
             if title.startswith(VERDICT_TITLE):
                 verdicts.append(result)
-            elif title == "Generated text" or title.startswith(ANSWERS_TITLE):
+            elif title == GENERATED_TITLE or title.startswith(ANSWERS_TITLE):
                 texts.append(result)
             elif title == "Rows" and figure["kind"] == "bars":
                 tables.append(_tabulate_row_outcomes(result, job))
@@ -155,7 +159,7 @@ def _drop_replaced_by_scorecard(
     tables: list[dict[str, Any]], report: Mapping[str, Any]
 ) -> list[dict[str, Any]]:
     """Remove the tables whose scores also appear in a scorecard."""
-    scorecard_jobs = {table["job"] for table in tables if table["title"] == _SCORECARD_TITLE}
+    scorecard_jobs = {table["job"] for table in tables if table["title"] == SCORECARD_TITLE}
     if not scorecard_jobs:
         return tables
     # The scorecard's job reads the evaluation jobs either directly, or through jobs that merge their results.
@@ -165,7 +169,7 @@ def _drop_replaced_by_scorecard(
     def is_replaced(table: Mapping[str, Any]) -> bool:
         if (
             is_warning(table)
-            or table["title"].startswith(_SCORECARD_TITLE)
+            or table["title"].startswith(SCORECARD_TITLE)
             or table["title"] == SCORES_NOTE_TITLE
         ):
             return False
@@ -199,7 +203,7 @@ def _find_loss(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 def _tabulate_row_outcomes(figure: Mapping[str, Any], job: Mapping[str, Any]) -> dict[str, Any]:
     """Turn a bar chart that counts dataset rows by their outcome into a table."""
-    return {**figure, "kind": "table", "title": f"Rows of {job['name']}", "columns": ["outcome", "rows"]}
+    return {**figure, "kind": "table", "title": f"Rows of {job['name']}", "columns": ROW_OUTCOME_COLUMNS}
 
 
 def _row_notes(figure: Mapping[str, Any], job: Mapping[str, Any]) -> dict[str, Any]:
@@ -233,40 +237,42 @@ def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> No
     for job in report["jobs"]:
         for table in (*language_loss_figures(job), *consent_figures(job, only_notable=True)):
             _print_table(table)
-    _print_token_counts(report)
+    _print_table(build_token_table(report))
     results = results_of(report)
-    if losses := _choose_losses(results, report):
-        _print_losses(
-            losses, has_final=any(result["title"].startswith(_FINAL_LOSS_TABLES) for result in results)
-        )
+    has_final_loss = any(result["title"].startswith(_FINAL_LOSS_TABLES) for result in results)
+    print_losses(choose_losses(results, report), has_final=has_final_loss)
     _print_repeated_sources(report)
     for figure in results:
-        # Tables of scores are printed in full, so that no model is cut off.
-        if figure["title"].startswith(_SCORECARD_TITLE) or figure["title"] == CLEAN_SCORES_TITLE:
-            print_heading(figure["title"])
-            print_table(figure["columns"], figure["rows"])
-        elif figure["kind"] == "table" and figure["title"].startswith(HITS_TITLE):
-            _print_hits(figure)
-        elif figure["kind"] == "table":
-            _print_table(figure)
-        elif figure["kind"] == "texts":
-            _print_texts(figure)
+        print_figure(figure)
     if "sweep" in report:
         print_sweep(report["sweep"])
     print_reading(report["reading"])
     if "budget" in report:
         print_budget(report["budget"])
     for job in report["jobs"]:
-        _print_skipped(job)
+        print_skipped(job)
     # These warnings come last, so that they are next to the error of a job that got no documents.
     for warning in language_warnings(report):
         print(f"\nwarning: {warning}")
 
 
-def _print_token_counts(report: Mapping[str, Any]) -> None:
-    """Print the number of tokens that each job has written, unless the run also trains a model."""
-    if any(job.get("training") or _find_loss(job) for job in report["jobs"]):
-        return
+def print_figure(figure: Mapping[str, Any]) -> None:
+    """Print a table or a list of texts. A plot is not printed."""
+    # Tables of scores are printed in full, so that no model is cut off.
+    if figure["title"].startswith(SCORECARD_TITLE) or figure["title"] == CLEAN_SCORES_TITLE:
+        print_heading(figure["title"])
+        print_table(figure["columns"], figure["rows"])
+    elif figure["kind"] == "table" and figure["title"].startswith(HITS_TITLE):
+        _print_hits(figure)
+    elif figure["kind"] == "table":
+        _print_table(figure)
+    elif figure["kind"] == "texts":
+        _print_texts(figure)
+
+
+def build_token_table(report: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a table of the tokens that each job has written. It has no rows if the run trains a model."""
+    is_training = any(job.get("training") or _find_loss(job) for job in report["jobs"])
     rows = [
         [job["name"], split, int(count)]
         for job in report["jobs"]
@@ -275,12 +281,11 @@ def _print_token_counts(report: Mapping[str, Any]) -> None:
         for split, count in figure["rows"]
         if isinstance(count, int | float) and count % 1 == 0  # a custom job may draw other values
     ]
-    _print_table({"title": "Tokens", "columns": ["job", "split", "tokens"], "rows": rows})
+    columns = ["job", "split", "tokens"]
+    return {"kind": "table", "title": "Tokens", "columns": columns, "rows": [] if is_training else rows}
 
 
-def _choose_losses(
-    results: Sequence[Mapping[str, Any]], report: Mapping[str, Any]
-) -> list[Mapping[str, Any]]:
+def choose_losses(results: Sequence[Mapping[str, Any]], report: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the loss plots of the training jobs that have no table with an untrained baseline.
 
     Such a table is more reliable than the first and last point of the plot, since a bigram initialization has
@@ -319,7 +324,7 @@ def _print_repeated_sources(report: Mapping[str, Any]) -> None:
     _print_table({"title": "Sources that pretraining has repeated", "columns": columns, "rows": rows})
 
 
-def _print_skipped(job: Mapping[str, Any]) -> None:
+def print_skipped(job: Mapping[str, Any]) -> None:
     """Print the numbers of files and documents that a job has skipped, and name the first ones."""
     for line in format_files(job):
         print(line)
@@ -335,15 +340,21 @@ def _print_skipped(job: Mapping[str, Any]) -> None:
 
 
 def print_next(
-    report: Mapping[str, Any], run_dir: str, *, is_brief: bool = False, is_chat: bool = False
+    report: Mapping[str, Any],
+    run_dir: str,
+    *,
+    is_brief: bool = False,
+    is_chat: bool = False,
+    has_output_file: bool = False,
 ) -> None:
     """Print where the outputs of a complete run are, and the commands to try the model that it trained.
 
     Args:
         report: the values of ``report.json``.
         run_dir: the run's folder.
-        is_brief: list no outputs if the run has a model, and otherwise only the outputs of its last jobs.
+        is_brief: name only the folder of the main result, instead of all outputs.
         is_chat: treat the model as a chat model, even if the run has no ``examples`` output.
+        has_output_file: the command writes the result to a file, which replaces that folder.
     """
     # An object store has no links, so its results are only in the folders of the jobs.
     has_links = storage.exists(storage.join(run_dir, "latest"))
@@ -361,14 +372,14 @@ def print_next(
     tuning_methods = _list_tuning_methods(run_dir)
     if tuning_methods:
         print(f"method: {', '.join(tuning_methods)}")
-    print(f"results: {results_url}/")
     port_names = {port.partition("/")[2] for port in ports}
     has_model = "checkpoint" in port_names
     if not is_brief:
-        print(_wrap(" ".join(ports)))
-    elif not has_model:
-        last_jobs = {job["name"] for job in report["jobs"] if job["is_last"]}
-        print(_wrap(" ".join(port for port in ports if port.partition("/")[0] in last_jobs)))
+        print(f"results: {results_url}/")
+        print(wrap(" ".join(ports)))
+    elif not (has_output_file or "sweep" in report):
+        main_result = _choose_main_result(report, ports) if has_links else ""
+        print(f"results: {results_url}/{main_result}")
 
     # Suggest what to do next with a sweep, an adapter, a chat model or a base model.
     custom_modules = _allowed_modules(run_dir)
@@ -392,6 +403,25 @@ def print_next(
             print(f"export it: tokenmill export {model} FOLDER")
     elif has_model:
         print(f'generate text: tokenmill generate {model} "The first words" --temperature 0.8{allow_flags}')
+    elif "documents" in port_names:
+        print(f"read the kept and the dropped documents: tokenmill inspect {model}")
+
+
+def _choose_main_result(report: Mapping[str, Any], ports: Sequence[str]) -> str:
+    """Return the folder of a run's main result, such as ``train/checkpoint/``, or "" if it has no single one.
+
+    ``ports`` has ``JOB/PORT`` for each output. A trained model comes first, then tokens, and then documents.
+    """
+    trainings = {job["name"] for job in report["jobs"] if job.get("training")}
+    last_jobs = {job["name"] for job in report["jobs"] if job["is_last"]}
+    pairs = [port.split("/") for port in reversed(ports)]
+    for job, port in pairs:
+        if port == "checkpoint" and job in trainings:
+            return f"{job}/{port}/"
+    for main_port in ("train", "documents"):
+        if jobs := [job for job, port in pairs if port == main_port and job in last_jobs]:
+            return f"{jobs[0]}/{main_port}/" if len(jobs) == 1 else ""
+    return f"{last_jobs.pop()}/" if len(last_jobs) == 1 else ""
 
 
 def _list_tuning_methods(run_dir: str) -> list[str]:
@@ -413,11 +443,13 @@ def _allowed_modules(run_dir: str) -> list[str]:
     return sorted({module for job in jobs for module in job.get("allow_modules", ())})
 
 
-def _print_losses(figures: Sequence[Mapping[str, Any]], *, has_final: bool) -> None:
+def print_losses(figures: Sequence[Mapping[str, Any]], *, has_final: bool) -> None:
     """Print the first and last value of each loss curve.
 
     ``has_final`` says that a final held-out measurement is printed later, which may differ from the curve.
     """
+    if not figures:
+        return
     print_heading("Loss in nats per token, first -> last")
     width = max(len(figure["job"]) for figure in figures)
     for figure in figures:
@@ -426,7 +458,7 @@ def _print_losses(figures: Sequence[Mapping[str, Any]], *, has_final: bool) -> N
         ]
         print(f"  {figure['job']:<{width}}  {', '.join(summaries)}")
     if has_final and any(figure["lines"].get("held out") for figure in figures):
-        print(_wrap(_TWO_LOSSES_NOTE))
+        print(wrap(_TWO_LOSSES_NOTE))
 
 
 def _format_loss_change(label: str, points: Sequence[Sequence[float]]) -> str:
@@ -435,20 +467,31 @@ def _format_loss_change(label: str, points: Sequence[Sequence[float]]) -> str:
     return f"{first} -> {points[-1][1]:.2f}" if len(points) > 1 else first
 
 
-def _print_table(figure: Mapping[str, Any]) -> None:
-    """Print the first rows of a table, and as many of its columns as fit.
+def is_printable(table: Mapping[str, Any]) -> bool:
+    """Return whether a table with several columns has rows, and no cell that is too long for a terminal."""
+    lengths = [len(str(value)) for row in table["rows"] for value in row]
+    return bool(lengths) and max(lengths) <= _MAX_CELL_CHARS
 
-    A table with several columns is skipped if it has no rows, or has a cell longer than ``_MAX_CELL_CHARS``.
-    """
+
+def list_notes(figure: Mapping[str, Any]) -> list[str]:
+    """Return the first rows of a table with one column as lines. The first line begins with the title."""
+    lines = [str(row[0]) for row in figure["rows"][:_MAX_ROWS]]
+    if len(figure["rows"]) > _MAX_ROWS:
+        lines.append(f"and {len(figure['rows']) - _MAX_ROWS:,} more in the report")
+    return [f"{figure['title']}: {lines[0]}", *lines[1:]] if lines else []
+
+
+def _print_table(figure: Mapping[str, Any]) -> None:
+    """Print the first rows of a table, and as many of its columns as fit, if it ``is_printable``."""
     columns = figure["columns"]
     rows = figure["rows"]
     if len(columns) == 1:
         print_heading(figure["title"])
         for row in rows[:_MAX_ROWS]:
-            print(_wrap(str(row[0])))
+            print(wrap(str(row[0])))
         _print_num_left_out(rows)
         return
-    if not rows or max(len(str(value)) for row in rows for value in row) > _MAX_CELL_CHARS:
+    if not is_printable(figure):
         return
     cells = [[_format_cell(value) for value in row] for row in [columns, *rows]]
     widths = [max(len(row[index]) for row in cells) for index in range(len(columns))]
@@ -504,27 +547,32 @@ def _print_texts(figure: Mapping[str, Any]) -> None:
     if figure["title"].startswith(ANSWERS_TITLE):
         _print_answers(figure)
         return
-    print_heading("Generated text, the prompt in brackets")
+    print_heading(GENERATED_HEADING)
     shown = figure["items"][:_NUM_TEXTS]
     for item in shown:
-        text = f"[{item['title']}]{item['text'] or ' (nothing: the model ended the text at once)'}"
-        print(_wrap(text if len(text) <= _MAX_TEXT_CHARS else f"{text[:_MAX_TEXT_CHARS]} …"))
+        print(format_generated(item, _MAX_TEXT_CHARS))
     if len(figure["items"]) > _NUM_TEXTS or any(len(item["text"]) > _MAX_TEXT_CHARS for item in shown):
         print("  report.html has all texts at full length")
+
+
+def format_generated(item: Mapping[str, str], max_chars: int) -> str:
+    """Return the start of a generated text after its prompt in brackets, wrapped and indented."""
+    text = f"[{item['title']}]{item['text'] or ' (nothing: the model ended the text at once)'}"
+    return wrap(text if len(text) <= max_chars else f"{text[:max_chars]} …")
 
 
 def _print_answers(figure: Mapping[str, Any]) -> None:
     """Print each question, and below it a line for each of its answers."""
     print_heading(figure["title"])
     for item in figure["items"]:
-        print(_wrap(item["title"]))
+        print(wrap(item["title"]))
         for line in item["text"].splitlines():
             print(
-                _wrap(line if len(line) <= _MAX_TEXT_CHARS else f"{line[:_MAX_TEXT_CHARS]} …", indent="    ")
+                wrap(line if len(line) <= _MAX_TEXT_CHARS else f"{line[:_MAX_TEXT_CHARS]} …", indent="    ")
             )
 
 
-def _wrap(text: str, indent: str = "  ") -> str:
+def wrap(text: str, indent: str = "  ") -> str:
     """Return a text wrapped to the terminal's width and indented."""
     words = " ".join(text.split())
     return textwrap.fill(

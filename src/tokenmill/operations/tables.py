@@ -7,6 +7,7 @@ Otherwise they are plain aligned text.
 import shutil
 import sys
 import textwrap
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
@@ -26,13 +27,15 @@ from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams
 Table = tuple[list[str], list[list[str]]]
 """The headings of the columns, and the cells of each row."""
 
+_MAX_LISTED_JOBS = 8
+"""A brief table of more jobs than this lists only those that need attention, and counts the others."""
 _MAX_NAMED_JOBS = 12
 _MAX_PARENTS = 8
 _MAX_REASONS = 4
 """Number of drop reasons that are printed for each job. The HTML report shows more."""
 _MAX_SOURCES = 12
 _MAX_WIDTH = 100
-_RECORD_GROUP_LABELS = {"broken": "unreadable", "skipped": "passed over", "noted": "odd, but read"}
+RECORD_GROUP_LABELS = {"broken": "unreadable", "skipped": "passed over", "noted": "odd, but read"}
 """The label of each group of problematic input records, by its key in the rows of ``reading_of``."""
 
 
@@ -63,11 +66,41 @@ def measure_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
 
 
 @filtered_streams()
-def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
+def print_views(views: Sequence[JobView], *, has_reasons: bool = True, is_brief: bool = False) -> None:
     """Print a table of the jobs' states and usage, followed by their messages.
 
-    The messages of failed jobs are printed only with ``has_reasons``.
+    The messages of failed jobs are printed only with ``has_reasons``. With ``is_brief``, the table has
+    only the jobs of ``choose_listed``.
     """
+    listed = choose_listed(views) if is_brief else views
+    if listed:
+        _print_job_table(listed)
+    listed_names = {view.status.name for view in listed}
+    if states := Counter(view.status.state for view in views if view.status.name not in listed_names):
+        counts = ", ".join(f"{count:,} {state}" for state, count in states.items())
+        print(f"{'other jobs' if listed else 'jobs'}: {counts}")
+    for view in views:
+        if view.status.name in listed_names or view.status.state == "complete":
+            _print_job_notes(view, has_reasons=has_reasons)
+
+
+def choose_listed(views: Sequence[JobView]) -> Sequence[JobView]:
+    """Return the jobs that a brief table lists: all of a small run, or else those that need attention.
+
+    A job in trouble is always listed. Jobs at work, and then the next waiting job, fill the remaining rows.
+    """
+    if len(views) <= _MAX_LISTED_JOBS:
+        return views
+    states_by_name = {view.status.name: view.status.state for view in views}
+    troubled = [name for name, state in states_by_name.items() if state in ("failed", "stopped")]
+    troubled += [view.status.name for view in views if view.status.is_stalled]
+    active = [name for name, state in states_by_name.items() if state not in ("complete", "waiting")]
+    waiting = [name for name, state in states_by_name.items() if state == "waiting"]
+    names = list(dict.fromkeys([*troubled, *active, *waiting[:1]]))[: max(_MAX_LISTED_JOBS, len(troubled))]
+    return [view for view in views if view.status.name in names]
+
+
+def _print_job_table(views: Sequence[JobView]) -> None:
     has_cost = any(view.usage.cost for view in views)
     rows = []
     for view in views:
@@ -82,8 +115,6 @@ def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
     if has_cost:
         columns.append("cost")
     print_table(columns, rows)
-    for view in views:
-        _print_job_notes(view, has_reasons=has_reasons)
 
 
 def _print_job_notes(view: JobView, *, has_reasons: bool) -> None:
@@ -105,20 +136,23 @@ def print_completion(views: Sequence[JobView]) -> None:
     """Print a one-line summary of a run whose jobs are all complete, followed by their messages."""
     usage = total([view.usage for view in views])
     cost = f", {price(usage.cost)} in cost" if usage.cost else ""
-    used = f"{duration(usage.task_seconds)} of task time, {hours(usage.core_hours)} core-hours{cost}"
-    print(f"complete: {counted(len(views), 'job')}, {used}")
+    print(f"complete: {counted(len(views), 'job')}, {duration(usage.task_seconds)} of task time{cost}")
     for view in views:
         if view.status.message:
             print(f"{view.status.name}: {view.status.message}")
 
 
-def print_trainings(views: Sequence[JobView]) -> None:
-    """Print the step, the last checkpoint and the goodput of each training job."""
+def print_trainings(views: Sequence[JobView], *, is_brief: bool = False) -> None:
+    """Print the step and the last checkpoint of each training job, and unless ``is_brief`` its goodput."""
     for view in views:
         if view.training is None:
             continue
         training = asdict(view.training)
-        print_heading(f"{view.status.name}: {progress_label(training)}")
+        progress = f"{view.status.name}: {progress_label(training)}"
+        if is_brief:
+            print_wrapped(progress)
+            continue
+        print_heading(progress)
         print(f"  {goodput_label(training)}")
         rows = goodput_rows(training)
         width = max((len(label) for _, label, _, _ in rows), default=0)
@@ -129,12 +163,13 @@ def print_trainings(views: Sequence[JobView]) -> None:
 @filtered_streams()
 def print_events(events: Mapping[str, Any]) -> None:
     """Print the event counts and recent events of a run, as returned by ``collect_events``."""
-    if not events["recent"] and not events["unreadable"]:
+    if not events["counts"] and not events["unreadable"]:
         return
     counts = ", ".join(f"{count:,} {kind.replace('_', ' ')}" for kind, count in events["counts"].items())
     print_heading(f"Events: {counts}")
     if (num_earlier := sum(events["counts"].values()) - len(events["recent"])) > 0:
-        print(f"  {num_earlier:,} earlier ones are not shown; `tokenmill alerts` lists them")
+        which = f"{num_earlier:,} earlier ones are not shown; " if events["recent"] else ""
+        print(f"  {which}`tokenmill alerts` lists them")
     for event in events["recent"]:
         print(f"  {moment(event['time'])}  {event_line(Event(**event))}")
     for problem in events["unreadable"]:
@@ -164,8 +199,13 @@ def print_heading(text: str) -> None:
 
 
 @filtered_streams()
-def print_funnel(funnel: Sequence[Mapping[str, Any]], *, with_content: bool = True) -> None:
-    """Print how many documents each job kept and its main drop reasons, from ``funnel_of``'s rows."""
+def print_funnel(
+    funnel: Sequence[Mapping[str, Any]], *, with_content: bool = True, is_brief: bool = False
+) -> None:
+    """Print how many documents each job kept and its main drop reasons, from ``funnel_of``'s rows.
+
+    With ``is_brief``, each job has one line, with only its main reason.
+    """
     if not funnel:
         return
     print_heading("Documents")
@@ -179,14 +219,18 @@ def print_funnel(funnel: Sequence[Mapping[str, Any]], *, with_content: bool = Tr
             note = "copies included" if has_copies else "long ones split"
         else:
             note = f"{num_out / num_in:>4.0%} kept" if num_in else "none kept"
-        print(f"  {row['name']:<{width}}  {num_in:>9,} -> {num_out:>9,}  {note}")
+        counts = f"  {row['name']:<{width}}  {num_in:>9,} -> {num_out:>9,}  {note}"
+        if is_brief:
+            print(counts + _describe_drops(row["dropped"], num_in - num_out))
+            continue
+        print(counts)
         main_reasons = row["dropped"][:_MAX_REASONS]
         for reason, count in main_reasons:
             print(f"  {'':<{width}}  {-count:>9,}  {reason}")
         num_other_drops = num_in - num_out - sum(count for _, count in main_reasons)
         if num_other_drops > 0:
             print(f"  {'':<{width}}  {-num_other_drops:>9,}  for other reasons; see the report")
-    if with_content:
+    if with_content and not is_brief:
         _print_content(list_content(funnel), width)
 
 
@@ -222,12 +266,17 @@ def _describe_source(row: Mapping[str, Any]) -> str:
     text = f"{row['documents_in']:>9,} -> {row['documents']:>9,}  {share_kept(row):>4.0%} kept"
     if row["tokens"] is not None:
         text += f"  {row['tokens']:>11,} tokens"
-    if row["dropped"]:
-        reason, count = row["dropped"][0]
-        num_others = count_dropped(row) - count
-        others = next((name for name, number in row["dropped"][1:] if number == num_others), "other")
-        text += f"  {-count:,} {reason}" + (f", {-num_others:,} {others}" if num_others else "")
-    return text
+    return text + _describe_drops(row["dropped"], count_dropped(row))
+
+
+def _describe_drops(dropped: Sequence[Sequence[Any]], num_dropped: int) -> str:
+    """Return the end of a table's line: the main reason for dropping, and the count of all other reasons."""
+    if not dropped:
+        return ""
+    reason, count = dropped[0]
+    num_others = num_dropped - count
+    others = next((name for name, number in dropped[1:] if number == num_others), "other")
+    return f"  {-count:,} {reason}" + (f", {-num_others:,} {others}" if num_others > 0 else "")
 
 
 @filtered_streams()
@@ -242,7 +291,7 @@ def print_reading(reading: Sequence[Mapping[str, Any]]) -> None:
     width = max(len(row["name"]) for row in reading)
     for row in reading:
         print(f"  {row['name']:<{width}}  {row['documents']:>9,}  documents")
-        for group, label in _RECORD_GROUP_LABELS.items():
+        for group, label in RECORD_GROUP_LABELS.items():
             for kind, count in row[group]:
                 print(f"  {'':<{width}}  {count:>9,}  {label}: {kind}")
 

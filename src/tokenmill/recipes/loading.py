@@ -309,11 +309,13 @@ def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[st
     return notes
 
 
-def describe_conflicts(path: str, overrides: Sequence[str], *, after: Sequence[str] = ()) -> list[str]:
+def describe_conflicts(
+    path: str, overrides: Sequence[str], *, after: Sequence[str] = (), is_launcher: bool = False
+) -> list[str]:
     """Return notes about overrides whose values are replaced by later overrides.
 
     The overrides must have full keys. ``after`` holds the overrides of an earlier command, which are applied
-    first.
+    first. A launcher's flags are meant to be overridden, so ``is_launcher`` names only replaced inputs.
 
     Raises:
         ConfigError: an override would have no effect, and no later one is the reason.
@@ -321,7 +323,7 @@ def describe_conflicts(path: str, overrides: Sequence[str], *, after: Sequence[s
     values = yaml_values.load_yaml(find_recipe(path))
     parsed = yaml_values.parse_overrides(overrides)
     notes = check_unused_values(preview_overrides(values, [*after, *parsed]), parsed)
-    return notes + describe_lost_values(overrides, list_presets(values))
+    return notes + describe_lost_values(overrides, list_presets(values), only_inputs=is_launcher)
 
 
 def load_outline(values: yaml_values.Values) -> Recipe:

@@ -153,16 +153,21 @@ def describe_side_effects(values: yaml_values.Values, text: str) -> list[str]:
     return notes
 
 
-def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) -> list[str]:
+def describe_lost_values(
+    overrides: Sequence[str], presets: Sequence[str] = (), *, only_inputs: bool = False
+) -> list[str]:
     """Return a warning for each value that one override sets and a later override replaces.
 
     The overrides must have full keys. ``presets`` holds the overrides behind the recipe's switches. These act
-    as defaults, so replacing one causes a warning only if another preset replaces it.
+    as defaults, so replacing one causes a warning only if another preset replaces it. With
+    ``only_inputs``, only a replaced input of the recipe causes a warning.
 
     >>> describe_lost_values(["a.b=1", "a+={c: 2}", "a.c=2"])
     []
     >>> describe_lost_values(["a.b=1", "a={c: 2}"])
     ['a.b is given twice: --set a={c: 2} replaces the value 1']
+    >>> describe_lost_values(["a.b=1", "inputs.c=1", "a.b=2", "inputs.c=2"], only_inputs=True)
+    ['inputs.c is given twice: --set inputs.c=2 replaces the value 1']
     """
     current: dict[config_values.Path, tuple[Any, Override]] = {}  # each value so far, and who set it
     warnings = []
@@ -177,6 +182,8 @@ def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) 
             old, earlier = current.pop(path)
             is_unchanged = path in new and new[path] == old
             if is_unchanged or (earlier in presets and override not in presets):
+                continue
+            if only_inputs and path[0] != "inputs":
                 continue
             shown = yaml_values.format_value(old, override.origin)
             warning = f"{'.'.join(path)} is given twice: {override.origin} replaces the value {shown}"

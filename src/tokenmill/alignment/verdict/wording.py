@@ -48,6 +48,7 @@ _HEADINGS = {
     "format_only": "Format only",
     "mixed": "Mixed",
 }
+_SATURATED_SHARE = 0.9
 _ADVISED_SHARE = 0.2
 _ADVISED_ROWS = 64
 
@@ -232,6 +233,8 @@ def _describe_change(outcome: Outcome, change: ScoreChange) -> str:
     if outcome == "proxy_gain":
         name = "KL" if change.metric == "kl" else change.metric
         heading = f"Lower {name}" if change.metric in LOWER_IS_BETTER else f"Higher {name}"
+    elif _is_saturated(outcome, change):
+        heading = "No room for a gain"
     else:
         heading = _HEADINGS[outcome]
     if change.shown_interval is None:
@@ -241,6 +244,12 @@ def _describe_change(outcome: Outcome, change: ScoreChange) -> str:
         interval = " to ".join(f"{bound * change.num_rows:+.1f}" for bound in change.interval) + " rows"
     size = ", which is too little to matter" if change.direction and not change.effect else ""
     return f"{heading}: {figures} (95 % interval of the change: {interval}){size}."
+
+
+def _is_saturated(outcome: Outcome, change: ScoreChange) -> bool:
+    """Return whether a share shows no gain because it was already near its maximum before the training."""
+    is_share = change.metric in (RIGHT, PREFERENCE)
+    return outcome == "no_clear_gain" and is_share and min(change.before, change.after) >= _SATURATED_SHARE
 
 
 def _describe_gain(evidence: TuningEvidence, outcome: Outcome, change: ScoreChange) -> str:
@@ -269,6 +278,11 @@ def _describe_gain(evidence: TuningEvidence, outcome: Outcome, change: ScoreChan
 def _list_objections(evidence: TuningEvidence, outcome: Outcome, change: ScoreChange) -> dict[str, str]:
     """Return a sentence for each finding that weakens the outcome, keyed by its kind."""
     objections = {}
+    if _is_saturated(outcome, change):
+        objections["saturated"] = (
+            "The model already got almost all of these rows right before the training, so they cannot show a "
+            "gain. Measure it on harder rows: --eval-data FILE"
+        )
     if outcome == "proxy_gain":
         objections["not_scored"] = _explain_proxy(evidence, change)
     chosen_loss = evidence.change(CHOSEN_LOSS)

@@ -418,7 +418,7 @@ class _JobRunner(StepRunner):
             url = storage.join(self._folder.url.rpartition("/")[0], name)
             storage.write_atomic(url, storage.dump_json(bill, indent=1))
             with stdout_to_stderr():
-                print_bill(None if self._is_silent else bill)
+                print_bill(None if self._is_silent else bill, is_brief=True)
 
 
 def _list_read_folders(run_url: str, items: Sequence[StepItem]) -> tuple[str, ...]:

@@ -145,10 +145,19 @@ def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, A
 
 
 def _cause_warnings(records: Sequence[Record], metric: str, num_answers: int) -> list[str]:
-    """Return a warning for each frequent cause of lost points, the most frequent cause first."""
-    causes = Counter(cause for record in records for cause in _causes(record, metric))
+    """Return a warning for each frequent cause of lost points, the most frequent cause first.
+
+    A warning counts every answer with its problem, even a right one, so that it agrees with ``counts_of``.
+    """
+    counts = Counter[str]()
+    causes = Counter[str]()
+    for record in records:
+        for problems in _list_problems(record):
+            counts.update(problems)
+            if record["scores"].get(metric) != 1:
+                causes.update(problems[:1])
     return [
-        f"{count} of {num_answers} answers {_CAUSES[cause]}"
+        f"{counts[cause]} of {num_answers} answers {_CAUSES[cause]}"
         for cause, count in causes.most_common()
         if cause != REFUSED and count >= MIN_WARNING_SHARE * num_answers
     ]
@@ -186,20 +195,20 @@ def check_refusals(refused: Sequence[Record], num_problems: int, max_share: floa
         )
 
 
-def _causes(record: Record, metric: str) -> Iterator[str]:
-    """Yield the likely cause of lost points for each sample of a problem that has such a cause."""
-    if record["scores"].get(metric) == 1:
-        return
+def _list_problems(record: Record) -> Iterator[list[str]]:
+    """Yield the problems of each sample of a record, with the likeliest cause of lost points first."""
     keys = ("written", "finish_reasons", "unparsed", "template_mismatch")
     for text, reason, is_unparsed, is_mismatch in zip(*(record[key] for key in keys), strict=True):
+        problems = []
         if is_mismatch:
-            yield "template" if record["as_chat"] else "no template"
-        elif reason == "length" and record["as_chat"] and not final_answer(text).strip():
-            yield "reasoning"
+            problems.append("template" if record["as_chat"] else "no template")
+        if reason == "length" and record["as_chat"] and not final_answer(text).strip():
+            problems.append("reasoning")
         elif reason != "stop":
-            yield reason
-        elif is_unparsed:
-            yield "unparsed"
+            problems.append(reason)
+        if is_unparsed:
+            problems.append("unparsed")
+        yield problems
 
 
 def _format_warnings(metrics: Mapping[str, Any]) -> Iterator[str]:

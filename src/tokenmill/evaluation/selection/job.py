@@ -106,6 +106,8 @@ class _Selector:
             self._reject(row, *error.args)
             return
         self._main_writer.write(build_kept_row(row, scores, chosen))
+        if any(row.answers[index].finish_reason == "length" for index in chosen[1:]):
+            self._task.counters.add("sample_scores/rejected_cut_off", 1)
         self._task.counters.add("judge/documents_out", 1)
 
     def _reject(self, row: SampledRow, reason: str, error: str) -> None:

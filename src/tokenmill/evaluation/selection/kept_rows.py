@@ -8,7 +8,7 @@ other columns are left out, since fine-tuning would read one such as ``input`` o
 the example.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill.config.user_functions import names_function
@@ -44,10 +44,27 @@ def choose_samples(
     if not (finished or config.keep_cut_off):
         raise RowError("cut_off", "all its answers were cut off; for longer ones, raise --max-new-tokens")
     best = max(candidates if config.keep_cut_off else finished, key=scored.__getitem__)
+    try:
+        return _complete_choice(row, scored, best, candidates, config)
+    except RowError:
+        # Blame the cut if an answer that was cut off would have been kept as the best one.
+        best_of_all = max(candidates, key=scored.__getitem__)
+        _complete_choice(row, scored, best_of_all, candidates, config)
+    raise RowError("cut_off", "its best answer was cut off; for longer ones, raise --max-new-tokens")
+
+
+def _complete_choice(
+    row: SampledRow,
+    scored: Mapping[int, float],
+    best: int,
+    candidates: Sequence[int],
+    config: SampleSelectionConfig,
+) -> list[int]:
+    """Check the sample ``best``, and return it, for a pair together with the worst of the ``candidates``."""
     if config.min_score is not None and scored[best] < config.min_score:
         raise RowError("below_min_score", f"its best score is {scored[best]:g}")
     if config.min_score is None and not names_function(config.judge) and not scored[best]:
-        raise RowError("no_right_answer", "none of its finished samples is right")
+        raise RowError("no_right_answer", "none of its samples is right")
     if config.select == "best":
         return [best]
     # A judge that is not deterministic may give two scores to one text, which would make no pair.

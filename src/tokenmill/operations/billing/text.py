@@ -75,9 +75,15 @@ def bill_notes(bill: Mapping[str, Any]) -> list[str]:
     return [units.printable(note) for note in notes]
 
 
-def print_bill(bill: Mapping[str, Any] | None) -> None:
-    """Print a bill, unless nothing has been allocated yet."""
+def print_bill(bill: Mapping[str, Any] | None, *, is_brief: bool = False) -> None:
+    """Print a bill, unless nothing has been allocated yet. With ``is_brief``, print only its total."""
     if not bill or not bill["lines"]:
+        return
+    if is_brief:
+        is_partial = bill["num_unknown"] or any(line["is_estimate"] for line in bill["lines"])
+        caveat = " (an estimate; the real bill is higher)" if is_partial else ""
+        cost = f", {units.price(bill['cost'])} in cost" if bill["cost"] else ""
+        print(f"billing-hours: {units.hours(bill['billing_hours'])}{cost}{caveat}")
         return
     print_heading(bill_title(bill))
     print_table(*bill_table(bill))

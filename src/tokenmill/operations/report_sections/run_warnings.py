@@ -26,19 +26,24 @@ def list_warnings(report: Mapping[str, Any]) -> list[str]:
 
     All skipped documents of a job are summarized in one warning.
     """
-    jobs_by_text: dict[str, list[str]] = {}
     skip_warnings = []
     for job in report["jobs"]:
         if count := count_skipped(job):
             skip_warnings.append(f"{job['name']} skipped {counted(count, 'document')}.")
         if lost := describe_lost_files(job):
             skip_warnings.append(f"{lost}.")
+    return [*skip_warnings, *list_job_warnings(report), *language_warnings(report)]
+
+
+def list_job_warnings(report: Mapping[str, Any]) -> list[str]:
+    """Return each distinct warning that the jobs have recorded, after the names of those jobs."""
+    jobs_by_text: dict[str, list[str]] = {}
+    for job in report["jobs"]:
         figures = [figure for figure in job["figures"] if figure["title"] != SKIPPED_TITLE]
         warnings = find_report_warnings([*figures, *consent_figures(job, only_notable=True)])
         for text in dict.fromkeys(warning.text for warning in warnings):
             jobs_by_text.setdefault(text, []).append(job["name"])
-    job_warnings = [f"{', '.join(names)}: {text}" for text, names in jobs_by_text.items()]
-    return [*skip_warnings, *job_warnings, *language_warnings(report)]
+    return [f"{', '.join(names)}: {text}" for text, names in jobs_by_text.items()]
 
 
 def warnings_html(report: Mapping[str, Any]) -> Html:

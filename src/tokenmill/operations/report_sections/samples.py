@@ -4,10 +4,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.run_folder.reporting.telemetry import Report
+from tokenmill.run_folder.reporting.units import counted
 
 
 def build_sample_figures(job: str, counters: Mapping[str, float]) -> list[dict[str, Any]]:
-    """Return a table of the mean scores, and a warning if nothing was kept. Other jobs get no figures."""
+    """Return a table of the mean scores, and warnings about the kept rows. Other jobs get no figures."""
     num_prompts = int(counters.get("sample_scores/prompts", 0))
     if not num_prompts:
         return []
@@ -26,5 +27,12 @@ def build_sample_figures(job: str, counters: Mapping[str, float]) -> list[dict[s
             "No prompt was kept, so there is nothing to train on. To read the samples with their scores: "
             "--keep all. For more varied samples, raise --samples or --temperature. If the answers were cut "
             "off, raise --max-new-tokens.",
+        )
+    if num_cut_off := int(counters.get("sample_scores/rejected_cut_off", 0)):
+        num_pairs = int(counters["judge/documents_out"])
+        report.warn(
+            f"Warnings of {job}",
+            f"The rejected answer was cut off in {num_cut_off:,} of {counted(num_pairs, 'pair')}, so DPO may "
+            "learn from them only to prefer short answers. For whole answers, raise --max-new-tokens.",
         )
     return report.figures

@@ -1,16 +1,18 @@
 """Store the cause of the newest failure of a multi-rank job (a gang) in ``<job>/last_failure.json``.
 
-``tokenmill status`` shows the cause while the job retries. The first rank that raises an error itself writes
-the file at once. If no rank does, it is written when the failed attempt has been diagnosed (see
+``tokenmill status`` shows the cause until a retry has got further. The first rank that raises an error itself
+writes the file at once. If no rank does, it is written when the failed attempt has been diagnosed (see
 ``executors.nodes.blame``).
 """
 
 import contextlib
 import time
+from collections.abc import Iterable
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
+from tokenmill.run_folder.evidence.records import AttemptRecord
 
 _NAME = "last_failure.json"
 _SHOWN_SECONDS = 3600.0
@@ -35,6 +37,21 @@ def describe_last_failure(job_url: str) -> str:
     if not note or time.time() - note["time"] > _SHOWN_SECONDS:
         return ""
     return f"attempt {note['attempt']} failed {note['cause']}"
+
+
+def is_overcome(job_url: str, records: Iterable[AttemptRecord]) -> bool:
+    """Return whether a later attempt has run for longer than the attempt that failed last."""
+    note = _read(job_url)
+    attempts = {record.attempt: record for record in records}
+    failed = attempts.get(note.get("attempt", ""))
+    if failed is None:
+        return False
+    seconds_until_failure = note["time"] - failed.started
+    return any(
+        (record.ended or time.time()) - record.started > seconds_until_failure
+        for record in attempts.values()
+        if record.started > failed.started
+    )
 
 
 def _read(job_url: str) -> dict[str, Any]:

@@ -788,7 +788,7 @@ class Task:
         if not self.is_reporting:
             self.signs += 1
             return
-        prefix = f"shard {self.shard.index}: " if self.num_shards > 1 else ""
+        prefix = f"shard {self.shard.index}: " if text and self.num_shards > 1 else ""
         self.tell(prefix + text, left_seconds=left_seconds, share=share)
 
     def alert(self, kind: EventKind, text: str, *, key: str = "", **details: Any) -> None:
