@@ -38,6 +38,7 @@ from tokenmill.tokens.engine import (
     is_fast_safe,
     strip_common,
 )
+from tokenmill.tokens.engine.added_tokens import list_steps
 from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.missing_characters import measure_dropped_share
@@ -230,6 +231,13 @@ class Tokenizer:
     def vocab_size(self) -> int:
         """The vocabulary size: one more than the largest id."""
         return _find_vocab_size(self._tokenizer)
+
+    @functools.cached_property
+    def marks_first_word(self) -> bool:
+        """Whether a text's start may get a space mark that the text after an added token does not get."""
+        pre_tokenizer = self._tokenizer.pre_tokenizer
+        steps = list_steps(json.loads(pre_tokenizer.__getstate__())) if pre_tokenizer else []
+        return any(step.get("prepend_scheme") == "first" for step in steps)
 
     @functools.cached_property
     def sha256(self) -> str:

@@ -2,6 +2,7 @@
 
     dataset rows, API requests ──► Chat (``messages``) ──► ``template`` ──► the token ids of a prompt
                                                               └ ``turns``: the tokens that get a loss
+                                                              └ ``prefixes``: all turns from one rendering
     sampled token ids ──► ``parsing`` ──► a Message with reasoning and tool calls
                              └ ``formats``, ``calls``: the markup of each model family
                              └ ``described``: the markup that a checkpoint describes itself

@@ -254,6 +254,21 @@ class Dialect:
         return fields
 
 
+def keeps_prefixes(chat: Chat) -> bool:
+    """Return whether ``Dialect`` converts the messages up to any answer as it does in the whole conversation.
+
+    A developer message makes consecutive instructions merge, and a call may shorten the ids of all results.
+    """
+    has_answer = False
+    has_call = False
+    for message in chat.messages:
+        if (message.role == "developer" and has_answer) or (message.tool_call_id and not has_call):
+            return False
+        has_answer |= message.role == "assistant"
+        has_call |= bool(message.tool_calls)
+    return True
+
+
 def _json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, default=str)
 

@@ -11,13 +11,14 @@ are encoded as special ids.
 
 import datetime
 import functools
+import itertools
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
-from tokenmill.tokens.chat.dialect import Dialect
+from tokenmill.tokens.chat.dialect import Dialect, keeps_prefixes
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -26,12 +27,47 @@ _LITERAL = "\ufdd0"  # for a token whose text occurs in a message
 _CONTROL = "\ufdd1"  # for a token that the template wrote
 _ESCAPED = re.compile(r"(\ufdd0|\\ufdd0)(\d+)\1")
 """Matches a ``_LITERAL`` placeholder, even after ``tojson(ensure_ascii=true)`` has escaped it."""
+_PIECE_MARK = f"{_CONTROL}piece{_CONTROL}"
 GENERATION_MARK = f"{_CONTROL}generation{_CONTROL}"
 _MARK_VARIABLE = "_generation_mark"
+_REPORT_VARIABLE = "_report_message"
+
+
+class Prefixes:
+    """The rendered texts of all prefixes of one conversation.
+
+    Args:
+        pieces: the pieces of the text, as the module ``prefixes`` describes them.
+        num_messages: the length of the conversation.
+        min_messages: the length of the shortest prefix for which the pieces hold.
+
+    Attributes:
+        text: the whole conversation, without what the template writes after its loop.
+    """
+
+    def __init__(self, pieces: Sequence[str], num_messages: int, min_messages: int) -> None:
+        head, *bodies, self._prompt_ending, self._finished_ending = pieces
+        usual_bodies = bodies[0::2]
+        self._last_bodies = bodies[1::2]
+        self.text = head + "".join(usual_bodies)
+        self._starts = list(itertools.accumulate(map(len, usual_bodies), initial=len(head)))
+        self._num_in_head = num_messages - len(usual_bodies)
+        self._min_messages = max(1, min_messages, self._num_in_head + 1)
+
+    def find(self, count: int, *, is_prompt: bool) -> tuple[int, str] | None:
+        """Return the text of the first ``count`` messages, or None if that prefix is too short to be known.
+
+        The result ``(offset, rest)`` stands for ``self.text[:offset] + rest``.
+        """
+        if count < self._min_messages:
+            return None
+        index = count - 1 - self._num_in_head
+        ending = self._prompt_ending if is_prompt else self._finished_ending
+        return self._starts[index], self._last_bodies[index] + ending
 
 
 class ChatEncoder:
-    """Renders and encodes conversations, using a copy of the tokenizer that knows the placeholders.
+    """Renders and encodes conversations.
 
     The template's special tokens become special ids, while the same text within a message does not.
 
@@ -40,34 +76,21 @@ class ChatEncoder:
     """
 
     def __init__(self, tokenizer: Tokenizer) -> None:
-        import tokenizers
-
+        self._tokenizer = tokenizer
         self._special = tokenizer.special
         self._defaults = tokenizer.prompt_defaults
         self._clock = {"strftime_now": tokenizer.template_time.strftime} if tokenizer.template_time else {}
-        self._encoder = tokenizer.backend()
-        self._encoder.encode_special_tokens = True
-        added_tokens = self._encoder.get_added_tokens_decoder()
+        added_tokens = tokenizer.added_tokens()
         self._text_of = {token_id: token.content for token_id, token in added_tokens.items()}
         self.added: dict[str, int] = {text: token_id for token_id, text in self._text_of.items()}
-        special_ids = [token_id for token_id, token in added_tokens.items() if token.special]
+        self._special_tokens = {token_id: token for token_id, token in added_tokens.items() if token.special}
         # Match the longest tokens first, because a token may contain another one.
-        texts = sorted((self._text_of[token_id] for token_id in special_ids), key=len, reverse=True)
+        texts = sorted((token.content for token in self._special_tokens.values()), key=len, reverse=True)
         self._special_texts = re.compile("|".join(map(re.escape, texts)) or "(?!)")
-        # Add each special token's control placeholder as an ordinary added token. ``ids`` maps it back.
-        self._encoder.add_tokens(
-            [
-                tokenizers.AddedToken(
-                    _placeholder(_CONTROL, token_id),
-                    normalized=False,
-                    lstrip=added_tokens[token_id].lstrip,
-                    rstrip=added_tokens[token_id].rstrip,
-                )
-                for token_id in special_ids
-            ]
-        )
-        self._original_ids = {
-            self._encoder.token_to_id(_placeholder(_CONTROL, token_id)): token_id for token_id in special_ids
+        numbers = "|".join(map(str, self._special_tokens)) or "(?!)"
+        self._placeholders = re.compile(f"{_CONTROL}({numbers}){_CONTROL}")
+        self._stripping_ids = {
+            token_id for token_id, token in self._special_tokens.items() if token.lstrip or token.rstrip
         }
         self._dialects = {
             source: Dialect(source, functools.partial(self._apply, source))
@@ -85,13 +108,53 @@ class ChatEncoder:
             InputError: a text holds a reserved noncharacter.
             FormatError: the template fails.
         """
+        source, variables = self._prepare(chat)
+        variables[_MARK_VARIABLE] = GENERATION_MARK if is_marked else ""
+        return self._finish(self._apply(source, {**variables, "add_generation_prompt": is_prompt}))
+
+    def render_prefixes(self, chat: Chat) -> Prefixes | None:
+        """Render a conversation once, and return what ``render`` would give for each of its prefixes.
+
+        Returns None if the template or the conversation does not allow that, or if ``render`` might fail.
+        """
+        if not keeps_prefixes(chat):
+            return None
+        # For each message that the template's head has acted on, the number of messages after it.
+        reports: list[int] = []
+        try:
+            rewritten = _compile_for_prefixes(self._choose_source(chat))
+            if rewritten is None:
+                return None
+            template, num_read = rewritten
+            _, variables = self._prepare(chat)
+            output = self._run(template, {**variables, _MARK_VARIABLE: "", _REPORT_VARIABLE: reports.append})
+        except (InputError, FormatError):
+            return None
+        # Count from the end, because the template may get more messages, such as a default system prompt.
+        max_cut = min([len(variables["messages"]) - num_read, *reports])
+        raw_pieces = output.split(_PIECE_MARK)
+        pieces = self._finish(output).split(_PIECE_MARK)
+        if len(pieces) != len(raw_pieces):
+            return None
+        prefixes = Prefixes(pieces, len(chat.messages), len(chat.messages) - max_cut)
+        # The template may have written the text of a special token in two pieces.
+        raw_text = Prefixes(raw_pieces, len(chat.messages), 0).text
+        return prefixes if prefixes.text == self._finish(raw_text) else None
+
+    def _choose_source(self, chat: Chat) -> str:
+        uses_tool_template = chat.tools and self._special.tool_template
+        return self._special.tool_template if uses_tool_template else self._special.chat_template
+
+    def _prepare(self, chat: Chat) -> tuple[str, dict[str, Any]]:
+        """Return the template for a conversation, and its variables."""
         if self._defaults:
             chat = self._defaults.apply(chat)
-        uses_tool_template = chat.tools and self._special.tool_template
-        source = self._special.tool_template if uses_tool_template else self._special.chat_template
-        variables = self._escape(self._dialects[source].variables(chat))
-        variables[_MARK_VARIABLE] = GENERATION_MARK if is_marked else ""
-        text = self.control(self._apply(source, {**variables, "add_generation_prompt": is_prompt}))
+        source = self._choose_source(chat)
+        return source, self._escape(self._dialects[source].variables(chat))
+
+    def _finish(self, output: str) -> str:
+        """Turn a template's special tokens into placeholders, and restore those of the messages as text."""
+        text = self.control(output)
         return _ESCAPED.sub(lambda match: self._text_of.get(int(match[2]), match[0]), text)
 
     def control(self, text: str) -> str:
@@ -100,26 +163,66 @@ class ChatEncoder:
 
     def plain(self, text: str) -> str:
         """Replace the placeholders in a rendered text with the text of their special tokens."""
-        return re.sub(f"{_CONTROL}(\\d+){_CONTROL}", lambda match: self._text_of[int(match[1])], text)
+        return self._placeholders.sub(lambda match: self._text_of[int(match[1])], text)
 
     def ids(self, text: str) -> list[int]:
         """Encode a text that ``render`` returned."""
+        backend, original_ids = self._backend
         # Unlike encode, encode_batch_fast releases the GIL, so a server's other threads keep running.
-        ids = self._encoder.encode_batch_fast([text], add_special_tokens=False)[0].ids
-        return [self._original_ids.get(token_id, token_id) for token_id in ids]
+        ids = backend.encode_batch_fast([text], add_special_tokens=False)[0].ids
+        return [original_ids.get(token_id, token_id) for token_id in ids]
+
+    def fast_ids(self, text: str) -> list[int]:
+        """Return the same as ``ids``, from the tokenizer's fast encoder. A server's threads use ``ids``."""
+        parts = self._placeholders.split(text)
+        special_ids = list(map(int, parts[1::2]))
+        if self._tokenizer.marks_first_word or not self._stripping_ids.isdisjoint(special_ids):
+            return self.ids(text)  # the texts between the special tokens cannot be encoded apart
+        # Each text is followed by a slot for the next special token. The last slot is not needed.
+        encoded = self._tokenizer.encode_flat(parts[0::2], end=(0,))
+        encoded.ids[encoded.ends[:-1] - 1] = special_ids
+        return list(encoded.ids[:-1].tolist())
+
+    def locate_special(self, text: str, ids: Sequence[int]) -> list[tuple[int, int, int]] | None:
+        """Return each special token of a rendered text: its index in ``ids``, and its character range.
+
+        Returns None if plain text has given a special id too, such as that of the unknown token.
+        """
+        indices = [index for index, token_id in enumerate(ids) if token_id in self._special_tokens]
+        matches = list(self._placeholders.finditer(text))
+        if len(indices) != len(matches):
+            return None
+        return [(index, *match.span()) for index, match in zip(indices, matches, strict=True)]
 
     def token_ends(self, text: str) -> list[int]:
         """Return the character offset at which each token of a rendered text ends."""
-        return [end for _, end in self._encoder.encode(text, add_special_tokens=False).offsets]
+        backend, _ = self._backend
+        return [end for _, end in backend.encode(text, add_special_tokens=False).offsets]
+
+    @functools.cached_property
+    def _backend(self) -> tuple[Any, dict[int, int]]:
+        """A copy of the tokenizer with the control placeholders as added tokens, and their original ids."""
+        import tokenizers
+
+        backend = self._tokenizer.backend()
+        backend.encode_special_tokens = True
+        placeholders = {token_id: _placeholder(_CONTROL, token_id) for token_id in self._special_tokens}
+        backend.add_tokens(
+            [
+                tokenizers.AddedToken(
+                    placeholders[token_id], normalized=False, lstrip=token.lstrip, rstrip=token.rstrip
+                )
+                for token_id, token in self._special_tokens.items()
+            ]
+        )
+        return backend, {backend.token_to_id(text): token_id for token_id, text in placeholders.items()}
 
     def _escape(self, value: Any) -> Any:
         """Return a JSON value in whose strings special tokens are replaced with literal placeholders."""
-        if isinstance(value, Mapping):
-            return {self._escape(key): self._escape(item) for key, item in value.items()}
-        if isinstance(value, list | tuple):
-            return [self._escape(item) for item in value]
         if not isinstance(value, str):
-            return value
+            if isinstance(value, dict | Mapping):  # the test for a dict is much faster
+                return {self._escape(key): self._escape(item) for key, item in value.items()}
+            return [self._escape(item) for item in value] if isinstance(value, list | tuple) else value
         if _LITERAL in value or _CONTROL in value:
             raise InputError(
                 "a message contains a reserved Unicode noncharacter", where="prompts", got=value[:80]
@@ -127,7 +230,9 @@ class ChatEncoder:
         return self._special_texts.sub(lambda match: _placeholder(_LITERAL, self.added[match[0]]), value)
 
     def _apply(self, source: str, variables: Mapping[str, Any]) -> str:
-        template = _compile_template(source)
+        return self._run(_compile_template(source), variables)
+
+    def _run(self, template: Any, variables: Mapping[str, Any]) -> str:
         special_ids = {"bos_token": self._special.begin_id, "eos_token": self._special.end_id}
         special_texts = {
             name: self._text_of[token_id]
@@ -165,7 +270,36 @@ def _placeholder(mark: str, token_id: int) -> str:
 
 @functools.lru_cache(maxsize=8)
 def _compile_template(source: str) -> Any:
-    """Compile a template with the helpers that transformers provides."""
+    """Compile a template, or raise ``FormatError`` if it is damaged."""
+    environment = _make_environment()
+    import jinja2
+
+    try:
+        return environment.from_string(source)
+    except jinja2.TemplateError as error:
+        raise FormatError(
+            "the model's chat template is damaged", where="chat_template", got=str(error)
+        ) from error
+
+
+@functools.lru_cache(maxsize=8)
+def _compile_for_prefixes(source: str) -> tuple[Any, int] | None:
+    """Compile a template that writes the pieces of ``Prefixes``, or return None if there is none.
+
+    The second result is the number of first messages that the template may read by their index.
+    """
+    environment = _compile_template(source).environment
+    from tokenmill.tokens.chat.prefixes import rewrite_template  # deferred: it needs jinja2
+
+    tree = environment.parse(source)
+    num_read = rewrite_template(tree, _PIECE_MARK, _REPORT_VARIABLE)
+    if num_read is None:
+        return None
+    return environment.from_string(tree.set_environment(environment)), num_read
+
+
+def _make_environment() -> Any:
+    """Return a Jinja sandbox with the helpers that transformers provides."""
     try:
         import jinja2
         import jinja2.sandbox
@@ -186,12 +320,7 @@ def _compile_template(source: str) -> Any:
         "raise_exception": fail,
         "strftime_now": lambda form: datetime.datetime.now().astimezone().strftime(form),
     }
-    try:
-        return environment.from_string(source)
-    except jinja2.TemplateError as error:
-        raise FormatError(
-            "the model's chat template is damaged", where="chat_template", got=str(error)
-        ) from error
+    return environment
 
 
 def _generation(jinja2: Any) -> Any:

@@ -4,6 +4,9 @@ A turn's tokens are those that the chat template adds for the message, up to the
 exactly what the model has to generate. They are found by comparing the rendered prompt with the rendered
 prompt and answer, so the template needs no ``{% generation %}`` blocks. Fine-tuning and multi-turn
 reinforcement learning use this module.
+
+Rendering each turn anew takes a time that is quadratic in the number of turns. So if a template only appends
+(see ``prefixes``), all turns are located in one rendering and one encoding of the conversation.
 """
 
 import bisect
@@ -18,7 +21,7 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.tokens.chat.dialect import PROBE_CALLS
 from tokenmill.tokens.chat.formats import ReasoningMarks, reasoning_marks
 from tokenmill.tokens.chat.messages import Chat, ChatError, Message
-from tokenmill.tokens.chat.template import GENERATION_MARK, ChatEncoder, chat_encoder
+from tokenmill.tokens.chat.template import GENERATION_MARK, ChatEncoder, Prefixes, chat_encoder
 from tokenmill.tokens.tokenizer import Tokenizer
 
 _MAX_OPENING_TOKENS = 4
@@ -42,8 +45,8 @@ def last_turn(tokenizer: Tokenizer, chat: Chat) -> tuple[list[int], list[int]]:
     marks = reasoning_marks(special.chat_template)
     prompt = encoder.render(chat.first(-1))
     rendered = encoder.render(chat, is_prompt=False)
-    prompt_ids = encoder.ids(prompt)
-    ids = encoder.ids(rendered)
+    prompt_ids = encoder.fast_ids(prompt)
+    ids = encoder.fast_ids(rendered)
     # A token may span the end of the prompt, and then belongs to the answer.
     start = num_shared(prompt_ids, ids)
     unrendered = _lost_reasoning(encoder, chat, rendered)  # the answer, if the template drops its reasoning
@@ -57,8 +60,8 @@ def last_turn(tokenizer: Tokenizer, chat: Chat) -> tuple[list[int], list[int]]:
         else:
             replaced_ending, answer = _split(tokenizer, replace(chat, messages=(chat.messages[-1],)))
             rendered = prompt.removesuffix(replaced_ending) + answer
-        prompt_ids = encoder.ids(prompt)
-        ids = encoder.ids(rendered)
+        prompt_ids = encoder.fast_ids(prompt)
+        ids = encoder.fast_ids(rendered)
         start = num_shared(prompt_ids, ids)
     if not start:  # the answer's first token needs a token before it
         ids = [*special.prefix, *ids]
@@ -82,6 +85,14 @@ def learned_sequences(
     ``prompt_ids``.
     """
     sequences: list[tuple[list[int], list[int]]] = []
+    last_place = max(places, default=0)
+    whole_ids, spans = _locate_turns(tokenizer, chat.first(last_place + 1), places)
+    if last_place in spans:
+        whole_mask = [0] * spans[last_place].stop
+        for span in spans.values():
+            whole_mask[span.start : span.stop] = [1] * len(span)
+        sequences.append((whole_ids[: len(whole_mask)], whole_mask))
+        places = [index for index in places if index not in spans]
     # Go from the last turn to the first. A turn that is a prefix of a later sequence only extends its mask.
     for index in sorted(places, reverse=True):
         prompt, answer = last_turn(tokenizer, chat.first(index + 1))
@@ -97,8 +108,8 @@ def learned_sequences(
 def whole_sequence(tokenizer: Tokenizer, chat: Chat, first: int) -> tuple[list[int], list[int]]:
     """Return the template's ids unchanged, with a loss mask that covers all messages from ``first`` on."""
     encoder = chat_encoder(tokenizer)
-    ids = encoder.ids(encoder.render(chat, is_prompt=False))
-    prompt = encoder.ids(encoder.render(chat.first(first))) if first else []
+    ids = encoder.fast_ids(encoder.render(chat, is_prompt=False))
+    prompt = encoder.fast_ids(encoder.render(chat.first(first))) if first else []
     start = max(1, num_shared(prompt, ids))
     if start >= len(ids):
         raise ChatError("the chat template renders the answer as empty", reason="no_labels")
@@ -204,6 +215,94 @@ def num_shared(one: Sequence[Any], other: Sequence[Any]) -> int:
     return next((index for index in range(length) if one[index] != other[index]), length)
 
 
+def _locate_turns(
+    tokenizer: Tokenizer, chat: Chat, places: Sequence[int]
+) -> tuple[list[int], dict[int, range]]:
+    """Render and encode a conversation once, and return its ids and the range of each answer in them.
+
+    An answer gets a range only if ``last_turn`` would return just that range, and the ids before it. This is
+    known without encoding the turn, because the text after a special token cannot change the ids before it.
+    """
+    encoder = chat_encoder(tokenizer)
+    prefixes = encoder.render_prefixes(chat)
+    if prefixes is None:
+        return [], {}
+    text = prefixes.text
+    ids = encoder.fast_ids(text)
+    specials = encoder.locate_special(text, ids)
+    if specials is None:
+        return [], {}
+    special_ends = [end for _, _, end in specials]
+    end_by_index = {index: end for index, _, end in specials}
+    stop_ids = set(tokenizer.special.stop_ids)
+    stops = [index for index, token_id in enumerate(ids) if token_id in stop_ids]
+    marks = reasoning_marks(tokenizer.special.chat_template)
+
+    spans = {}
+    for place in _keep_rendered_reasoning(encoder, chat, prefixes, places):
+        prompt = prefixes.find(place, is_prompt=True)
+        finished = prefixes.find(place + 1, is_prompt=False)
+        if prompt is None or finished is None or not text.startswith(prompt[1], prompt[0]):
+            continue
+        # Encode the prompt from its last special token on. A token that spans its end belongs to the answer.
+        prompt_end = prompt[0] + len(prompt[1])
+        num_before = bisect.bisect_right(special_ends, prompt_end)
+        header_index, header_start, _ = specials[num_before - 1] if num_before else (0, 0, 0)
+        header = _encode_header(encoder, text[header_start:prompt_end])
+        num_kept = num_shared(header, ids[header_index : header_index + len(header)])
+        start = header_index + num_kept
+        num_earlier_stops = bisect.bisect_left(stops, start)
+        if (
+            not start
+            or num_earlier_stops == len(stops)
+            or not _is_opening(tokenizer, header[num_kept:], marks)
+        ):
+            continue
+        # Up to its stop token, the answer must be written as it is when no message follows.
+        stop = stops[num_earlier_stops]
+        offset, answer = finished
+        if stop > start and stop in end_by_index and answer.startswith(text[offset : end_by_index[stop]]):
+            spans[place] = range(start, stop + 1)
+    return ids, spans
+
+
+@functools.lru_cache(maxsize=8)
+def _encode_header(encoder: ChatEncoder, text: str) -> tuple[int, ...]:
+    """Encode the end of a prompt, which most templates write alike in every turn."""
+    return tuple(encoder.fast_ids(text))
+
+
+def _keep_rendered_reasoning(
+    encoder: ChatEncoder, chat: Chat, prefixes: Prefixes, places: Sequence[int]
+) -> list[int]:
+    """Return ``places`` without the answers whose reasoning the template might drop.
+
+    This is the test of ``_lost_reasoning`` for all answers at once. Each reasoning gets a mark of its own.
+    """
+    marks = {place: f"{_MARK}_{place}_" for place in places}
+    marked = {place: _mark_reasoning(chat.messages[place], mark) for place, mark in marks.items()}
+    if not any(marked.values()):
+        return list(places)
+    messages = tuple(marked.get(index) or message for index, message in enumerate(chat.messages))
+    changed = None if _MARK in prefixes.text else encoder.render_prefixes(replace(chat, messages=messages))
+
+    def shows_mark(place: int) -> bool:
+        finished = changed.find(place + 1, is_prompt=False) if changed else None
+        return finished is not None and marks[place] in finished[1]
+
+    return [place for place in places if marked[place] is None or shows_mark(place)]
+
+
+def _mark_reasoning(message: Message, mark: str) -> Message | None:
+    """Return a message with ``mark`` at the end of its reasoning, or None if it has no reasoning."""
+    if message.reasoning:
+        return replace(message, reasoning=message.reasoning + mark)
+    inline = _INLINE.match(message.content) if "</think>" in message.content else None
+    if not inline or not inline[1].strip():
+        return None
+    return replace(message, content=message.content.replace("</think>", f"{mark}</think>", 1))
+
+
 def _split(tokenizer: Tokenizer, chat: Chat) -> tuple[str, str]:
     """Render the single assistant message in ``chat`` as the answer to a dummy question.
 
@@ -268,15 +367,11 @@ def _lost_reasoning(encoder: ChatEncoder, chat: Chat, whole: str) -> Message | N
     change to the reasoning leaves the rendered text the same.
     """
     message = chat.messages[-1]
-    if message.reasoning:
-        changed = replace(message, reasoning=message.reasoning + _MARK)
-    else:
-        inline = _INLINE.match(message.content)
-        if not inline or not inline[1].strip():
-            return None
-        changed = replace(message, content=message.content.replace("</think>", f"{_MARK}</think>", 1))
-        message = replace(message, reasoning=inline[1], content=inline[2].lstrip("\n"))
-    return message if encoder.render(chat.first(-1).then(changed), is_prompt=False) == whole else None
+    changed = _mark_reasoning(message, _MARK)
+    if changed is None or encoder.render(chat.first(-1).then(changed), is_prompt=False) != whole:
+        return None
+    inline = None if message.reasoning else _INLINE.match(message.content)
+    return replace(message, reasoning=inline[1], content=inline[2].lstrip("\n")) if inline else message
 
 
 def _with_reasoning(

@@ -1,0 +1,339 @@
+"""Rewrite a chat template so that one rendering gives the text of every prefix of a conversation.
+
+Most templates have three parts::
+
+    head                                  reads the first few messages, and may search the others
+    {% for message in messages %}body     keeps no state, and looks at most one message ahead
+    ending                                alone reads ``add_generation_prompt``
+
+The text of the first n messages is then the head, the bodies of n - 1 messages, the body of message n as it
+is when no message follows, and the ending. The rewritten template writes all these *pieces*::
+
+    head │ body 1 │ body 1 if last │ body 2 │ body 2 if last │ … │ ending of a prompt │ other ending
+
+This form is checked on the template's syntax tree, and not tried on sample conversations, so no content can
+break it. Every use of the messages and of ``loop`` must be one that this module knows. What depends on the
+conversation is checked while it is rendered:
+
+- A *search* is a loop over the messages in the head. Qwen3 has one for the last question, and DeepSeek for
+  system messages. It reports each message that it acts on. The pieces hold only for prefixes with all those.
+- The rendering fails if a body changes state, as Qwen's does when it numbers an image.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from jinja2 import nodes
+
+_IS_PROMPT = "add_generation_prompt"
+_UNDEFINED = "_undefined"
+"""A variable that has no value. Calling it makes the rendering fail."""
+_BACKWARD_ATTRIBUTES = ("index", "index0", "first", "previtem", "cycle")
+"""The attributes of ``loop`` that do not depend on later messages."""
+_STATEFUL_GLOBALS = ("cycler", "joiner", "lipsum")
+_LAZY_FILTERS = (
+    "batch", "items", "map", "reject", "rejectattr", "reverse", "select", "selectattr", "slice", "unique",
+)  # fmt: skip
+"""Filters that return an iterator. In a variable, that is state: only its first reader gets the items."""
+
+
+class _UnknownFormError(Exception):
+    """The template does something that might make a message's text depend on later messages."""
+
+
+def rewrite_template(tree: Any, mark: str, report: str) -> int | None:
+    """Change a template's syntax tree so that it writes the pieces, with ``mark`` between them.
+
+    Args:
+        tree: the syntax tree. It is of no use afterwards if the result is None.
+        mark: the separator.
+        report: the name of a function that the caller will pass to the template. If a search acts on a
+            message, it calls this function with the number of messages after that one.
+
+    Returns:
+        How many first messages the template may read by their index, or None if it has another form.
+    """
+    positions = [index for index, node in enumerate(tree.body) if isinstance(node, nodes.For)]
+    if not positions:
+        return None
+    head = tree.body[: positions[-1]]
+    loop, *ending = tree.body[positions[-1] :]
+    uses = _MessageUses(head)
+    try:
+        _check_no_hidden_state(tree, head)
+        for search in list(_find(head, nodes.For)):
+            uses.allow_search(search, tree, report)
+        head += uses.allow_defaults(head)
+        uses.check(head)
+        uses.check(ending, is_ending=True)
+        bodies = [nodes.Scope(uses.copy_body(loop, is_last=is_last)) for is_last in (False, True)]
+    except _UnknownFormError:
+        return None
+
+    # Each copy has its own scope, so that it does not see the variables that the other one sets.
+    endings = [
+        nodes.With([nodes.Name(_IS_PROMPT, "param")], [nodes.Const(is_prompt)], _copy(ending))
+        for is_prompt in (True, False)
+    ]
+    _forbid_shared_state(tree, head, [*bodies, *endings])
+    separator = nodes.Output([nodes.TemplateData(mark)])
+    loop.body = [separator, bodies[0], separator, bodies[1]]
+    tree.body = [*head, loop, separator, endings[0], separator, endings[1]]
+    tree.set_lineno(1)
+    return uses.num_skipped + uses.num_read
+
+
+class _MessageUses:
+    """Checks how a template uses the messages. The methods raise ``_UnknownFormError`` for an unknown use.
+
+    A *list* is a variable that holds the messages, or the messages without the first few.
+
+    Attributes:
+        num_skipped: the most messages that a list may lack.
+        num_read: the most messages that are read by their index at the start of a list.
+    """
+
+    def __init__(self, head: Sequence[Any]) -> None:
+        self.num_skipped = 0
+        self.num_read = 1
+        self._lists = {"messages"}
+        self._allowed: list[Any] = []  # nodes that ``check`` need not look into
+        for assignment in _find(head, nodes.Assign):
+            num_skipped = self._count_skipped(assignment.node)
+            if num_skipped is not None and isinstance(assignment.target, nodes.Name):
+                self._lists.add(assignment.target.name)
+                self._allowed.append(assignment)
+                self.num_skipped += num_skipped
+
+    def check(self, roots: Iterable[Any], *, is_ending: bool = False, is_condition: bool = False) -> None:
+        """Check code that may read only the first messages. With ``is_condition``, only its truth is used."""
+        for node in roots:
+            num_read = self._count_read(node)
+            if num_read is not None:
+                self.num_read = max(self.num_read, num_read)
+            elif any(node is allowed for allowed in self._allowed) or (is_condition and self._is_list(node)):
+                continue
+            elif isinstance(node, nodes.Name):
+                if self._is_list(node) or (node.name == _IS_PROMPT and not is_ending):
+                    raise _UnknownFormError
+            elif isinstance(node, nodes.If | nodes.CondExpr):
+                self.check([node.test], is_ending=is_ending, is_condition=True)
+                self.check(node.iter_child_nodes(exclude=("test",)), is_ending=is_ending)
+            else:
+                is_logic = is_condition and isinstance(node, nodes.And | nodes.Or | nodes.Not)
+                self.check(node.iter_child_nodes(), is_ending=is_ending, is_condition=is_logic)
+
+    def allow_search(self, search: Any, tree: Any, report: str) -> None:
+        """If a loop of the head goes over the messages, check its use of ``loop`` and make it report."""
+        match search.iter:
+            case nodes.Getitem(
+                node=items, arg=nodes.Slice(start=None, stop=None, step=nodes.Neg(node=nodes.Const(value=1)))
+            ) if self._is_list(items):
+                # Going backwards, only the index from the start is the same in every prefix.
+                index = nodes.Sub(_last_index(items), _loop("index0"))
+                positions = [
+                    node.node for node in search.body if isinstance(node, nodes.Assign) and node.node == index
+                ]
+                num_later = _loop("index0")
+            case items if self._count_skipped(items) is not None:
+                known = [_loop(name) for name in _BACKWARD_ATTRIBUTES]
+                positions = [node for node in _find(search.body, nodes.Getattr) if node in known]
+                num_later = _loop("revindex0")
+            case _:
+                return
+        has_other_loop_use = _count_uses(search.body)["loop"] > len(positions)
+        if has_other_loop_use or search.test or search.else_ or search.recursive:
+            raise _UnknownFormError
+        self._allowed += [search.iter, *positions]
+        if _has_result(search, tree):
+            name = f"_num_later_{len(self._allowed)}"  # a search within a search needs another name
+            _insert_before([search], _is_action, _call(report, nodes.Name(name, "load")))
+            search.body.insert(0, nodes.Assign(nodes.Name(name, "store"), num_later))
+
+    def allow_defaults(self, head: Sequence[Any]) -> list[Any]:
+        """Allow ``namespace(found=messages|length - 1)`` in the head, if a search then replaces the value.
+
+        Returns the statements that fail after the head if the value is still there.
+        """
+        guards = []
+        read_attributes = {node.attr for node in _find(head, nodes.Getattr)}
+        defaults = [_last_index(nodes.Name(name, "load")) for name in self._lists]
+        for assignment in filter(_makes_namespace, head):
+            for keyword in assignment.node.kwargs:
+                if keyword.value in defaults and keyword.key not in read_attributes:
+                    keyword.value = nodes.Name(_UNDEFINED, "load")
+                    value = nodes.Getattr(nodes.Name(assignment.target.name, "load"), keyword.key, "load")
+                    is_missing = nodes.Test(value, "undefined", [], [], None, None)
+                    guards.append(nodes.If(is_missing, [nodes.ExprStmt(_call(_UNDEFINED))], [], []))
+        return guards
+
+    def copy_body(self, loop: Any, *, is_last: bool) -> list[Any]:
+        """Check the main loop, and return a copy of its body. With ``is_last``, it sees no next message."""
+        num_skipped = self._count_skipped(loop.iter)
+        if num_skipped is None or loop.test or loop.else_ or loop.recursive:
+            raise _UnknownFormError
+        self.check([loop.target])
+        return [self._rewrite(node, loop.iter, is_last=is_last) for node in _copy(loop.body)]
+
+    def _rewrite(self, node: Any, items: Any, *, is_last: bool) -> Any:
+        """Check and change a part of the body of the main loop, which goes over the expression ``items``."""
+        if isinstance(node, list):
+            return [self._rewrite(item, items, is_last=is_last) for item in node]
+        if not isinstance(node, nodes.Node) or node in map(_loop, _BACKWARD_ATTRIBUTES):
+            return node
+        if node in (_loop("last"), _loop("nextitem"), _neighbour(items, nodes.Add)):
+            value_if_last = nodes.Const(True) if node == _loop("last") else nodes.Name(_UNDEFINED, "load")
+            return value_if_last if is_last else node
+        if node == _neighbour(items, nodes.Sub):  # for the first message, this would be the last one
+            return nodes.CondExpr(_loop("index0"), node, _call(_UNDEFINED))
+        if node == nodes.Name("loop", "load") or isinstance(node, nodes.Break | nodes.Continue):
+            raise _UnknownFormError
+        if isinstance(node, nodes.Name) or self._count_read(node) is not None:
+            self.check([node])
+            return node
+        for field, value in node.iter_fields():
+            if isinstance(node, nodes.For) and field == "body":  # there, ``loop`` is the inner loop
+                self.check(value)
+            else:
+                setattr(node, field, self._rewrite(value, items, is_last=is_last))
+        return node
+
+    def _is_list(self, node: Any) -> bool:
+        return isinstance(node, nodes.Name) and node.name in self._lists
+
+    def _count_skipped(self, node: Any) -> int | None:
+        """Return 0 for ``messages``, n for ``messages[n:]``, and None for any other expression."""
+        match node:
+            case nodes.Getitem(
+                node=items, arg=nodes.Slice(start=nodes.Const(value=int(start)), stop=None, step=None)
+            ) if self._is_list(items):
+                return start  # a negative number is not a literal in Jinja
+        return 0 if self._is_list(node) else None
+
+    def _count_read(self, node: Any) -> int | None:
+        """Return how many first messages decide ``messages[0]``, ``messages|length > 1`` and the like."""
+        match node:
+            case (
+                nodes.Getitem(node=items, arg=nodes.Const(value=int(number)))
+                | nodes.Compare(
+                    expr=nodes.Filter(node=items, name="length" | "count"),
+                    ops=[nodes.Operand(expr=nodes.Const(value=int(number)))],
+                )
+            ) if self._is_list(items):
+                return number + 1
+            case nodes.Test(node=items, name="defined" | "undefined" | "none") if self._is_list(items):
+                return 0
+        return None
+
+
+def _check_no_hidden_state(tree: Any, head: Sequence[Any]) -> None:
+    """Raise ``_UnknownFormError`` if anything but a namespace may carry state from one body to the next."""
+    num_macros = len(list(tree.find_all(nodes.Macro)))
+    if tree.find((nodes.Block, nodes.CallBlock)) or num_macros > len(list(_find(head, nodes.Macro))):
+        raise _UnknownFormError
+    if not _count_uses([tree]).keys().isdisjoint((*_STATEFUL_GLOBALS, _UNDEFINED)):
+        raise _UnknownFormError
+    for assignment in _find(head, nodes.Assign):
+        value = assignment.node
+        is_consumed = isinstance(value, nodes.Filter) and value.name in ("list", "join", "first", "length")
+        if not is_consumed and any(call.name in _LAZY_FILTERS for call in _find([value], nodes.Filter)):
+            raise _UnknownFormError
+
+
+def _forbid_shared_state(tree: Any, head: Sequence[Any], later_parts: Sequence[Any]) -> None:
+    """Make the later parts and the macros fail if they change a namespace that may be the head's."""
+    macros = list(_find(head, nodes.Macro))
+    set_in_head = _count_uses(head, "store") - _count_uses(macros, "store")
+    local_names = _list_namespaces(tree) - set_in_head.keys()
+
+    def changes_shared(statement: Any) -> bool:
+        return not _list_changed(statement) <= local_names
+
+    _insert_before([*macros, *later_parts], changes_shared, _call(_UNDEFINED))
+
+
+def _has_result(search: Any, tree: Any) -> bool:
+    """Return whether a search writes text, or changes a namespace that other code may read."""
+    read_elsewhere = _count_uses([tree]) - _count_uses([search])
+    unread = _list_namespaces(tree) - read_elsewhere.keys()
+    return bool(search.find(nodes.Output)) or any(
+        reference.name not in unread for reference in search.find_all(nodes.NSRef)
+    )
+
+
+def _is_action(statement: Any) -> bool:
+    """Return whether a statement of a search has an effect beyond the current message."""
+    return isinstance(statement, nodes.Output | nodes.Break) or bool(_list_changed(statement))
+
+
+def _list_changed(statement: Any) -> set[str]:
+    """Return the names of the namespaces that an assignment changes. Other statements change none."""
+    if not isinstance(statement, nodes.Assign | nodes.AssignBlock):
+        return set()
+    return {reference.name for reference in _find([statement.target], nodes.NSRef)}
+
+
+def _list_namespaces(tree: Any) -> set[str]:
+    """Return the variables that are only ever set to a new namespace, and so are no other name for one."""
+    made = Counter(node.target.name for node in tree.find_all(nodes.Assign) if _makes_namespace(node))
+    stored = _count_uses([tree], "store") + _count_uses([tree], "param")
+    return {name for name, count in made.items() if count == stored[name]}
+
+
+def _makes_namespace(statement: Any) -> bool:
+    match statement:
+        case nodes.Assign(target=nodes.Name(), node=nodes.Call(node=nodes.Name(name="namespace"))):
+            return True
+    return False
+
+
+def _insert_before(roots: Sequence[Any], is_chosen: Callable[[Any], bool], call: Any) -> None:
+    """Insert a call before each chosen statement within ``roots``."""
+    for node in list(_find(roots, nodes.Stmt)):
+        for field, statements in node.iter_fields(only=("body", "else_")):
+            changed = []
+            for statement in statements:
+                changed += [nodes.ExprStmt(call), statement] if is_chosen(statement) else [statement]
+            setattr(node, field, changed)
+
+
+def _find(roots: Iterable[Any], kind: Any) -> Iterator[Any]:
+    """Yield the nodes of a kind among ``roots`` and their descendants."""
+    for root in roots:
+        if isinstance(root, kind):
+            yield root
+        yield from root.find_all(kind)
+
+
+def _copy(part: Any) -> Any:
+    """Return a deep copy of a node, or of a list of nodes."""
+    if isinstance(part, list):
+        return list(map(_copy, part))
+    if not isinstance(part, nodes.Node):
+        return part
+    return type(part)(*(_copy(value) for _, value in part.iter_fields()))
+
+
+def _count_uses(roots: Iterable[Any], context: str = "load") -> Counter[str]:
+    """Count how often each variable is read ("load"), set ("store") or a parameter ("param")."""
+    return Counter(node.name for node in _find(roots, nodes.Name) if node.ctx == context)
+
+
+def _loop(attribute: str) -> Any:
+    """Return the expression ``loop.attribute``."""
+    return nodes.Getattr(nodes.Name("loop", "load"), attribute, "load")
+
+
+def _neighbour(items: Any, operator: Any) -> Any:
+    """Return the expression ``items[loop.index0 + 1]``, or the same with another operator."""
+    return nodes.Getitem(items, operator(_loop("index0"), nodes.Const(1)), "load")
+
+
+def _last_index(items: Any) -> Any:
+    """Return the expression ``items|length - 1``."""
+    return nodes.Sub(nodes.Filter(items, "length", [], [], None, None), nodes.Const(1))
+
+
+def _call(name: str, *arguments: Any) -> Any:
+    return nodes.Call(nodes.Name(name, "load"), list(arguments), [], None, None)
