@@ -133,7 +133,7 @@ def _words_for(name: str) -> set[str]:
     path = PurePosixPath(name)
     if name.startswith("src/") or _is_test(name) or path.name == "conftest.py":
         return set()
-    if name.startswith("tools/") and path.suffix == ".py":  # a program is named as in bench/data
+    if name.startswith("tools/") and path.suffix == ".py":  # a program is named as in bench/map
         return {path.name, name.removeprefix("tools/").removesuffix(".py").removesuffix("/__main__")}
     if path.suffix == ".py":
         return {path.name}

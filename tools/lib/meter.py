@@ -1,4 +1,4 @@
-"""The CPU time and memory of a whole command, with all its processes."""
+"""The CPU time, wall time and memory of a whole command, with all its processes."""
 
 import os
 import shutil
@@ -13,24 +13,36 @@ KEEP_FREED_MEMORY = (f"MALLOC_TRIM_THRESHOLD_={1 << 30}", f"MALLOC_MMAP_THRESHOL
 """Arguments of ``env`` that give a peer what our ``keep_freed_memory`` sets."""
 # A new and small process, since a child's peak memory begins at its parent's. It also adopts orphans.
 METER = """
-import contextlib, ctypes, os, resource, subprocess, sys
+import contextlib, ctypes, os, resource, subprocess, sys, time
 ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER
-code = subprocess.call(sys.argv[1:], stdout=sys.stderr)
+began = time.perf_counter()
+process = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+output = process.stdout.read(1)
+silent_seconds = time.perf_counter() - began
+output += process.stdout.read()
+code = process.wait()
+wall_seconds = time.perf_counter() - began
 with contextlib.suppress(ChildProcessError):
     while os.wait():
         pass
 usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-print(usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6)
+print(usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6, wall_seconds, silent_seconds, flush=True)
+sys.stdout.buffer.write(output)
 sys.exit(code)
 """
 
 
 class Usage(NamedTuple):
-    """A command's CPU time, its largest process, and what it printed."""
+    """What a command has cost, and what it printed."""
 
-    seconds: float
-    peak_mb: float
-    output: str
+    cpu_seconds: float = 0.0
+    peak_mb: float = 0.0
+    """The peak memory of the largest process."""
+    wall_seconds: float = 0.0
+    first_output_seconds: float = 0.0
+    """The wall time until the first byte of standard output."""
+    stdout: str = ""
+    stderr: str = ""
 
 
 def measure(command: Sequence[object], out: Path) -> Usage:
@@ -39,7 +51,8 @@ def measure(command: Sequence[object], out: Path) -> Usage:
     words = [sys.executable, "-c", METER, *map(str, command)]
     variables = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
     done = subprocess.run(words, cwd=out.parent, env=variables, capture_output=True, text=True, check=False)
+    figures, _, stdout = done.stdout.partition("\n")
     if done.returncode:
-        sys.exit(f"failed: {' '.join(words[3:])}\n{done.stderr[-2000:]}")
-    seconds, peak_mb = map(float, done.stdout.split())
-    return Usage(seconds, peak_mb, done.stderr)
+        sys.exit(f"failed: {' '.join(words[3:])}\n{stdout[-2000:]}{done.stderr[-2000:]}")
+    cpu_seconds, peak_mb, wall_seconds, first_output_seconds = map(float, figures.split())
+    return Usage(cpu_seconds, peak_mb, wall_seconds, first_output_seconds, stdout, done.stderr)

@@ -28,8 +28,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tools.bench.data.frame import Bench, Work
-from tools.bench.inference import draft
+from tools.bench.inference import draft, frame
 from tools.bench.inference.bandwidth import cache_bytes
 from tools.bench.inference.own import NUM_NEW, NUM_PROMPT, NUM_TEXTS, write_file
 from tools.lib.program import Row, format_row, machine, new_parser, report, timed_row, work_folder
@@ -76,27 +75,27 @@ def _output(command: list[Any]) -> tuple[str, int]:
     return printed, peak
 
 
-def rows_of(bench: Bench, options: argparse.Namespace, name: str) -> list[Row]:
+def rows_of(folder: Path, options: argparse.Namespace, name: str) -> list[Row]:
     """Rows for weights of some bits, or for a draft model."""
     if name == "draft":
-        rows = draft.rows(bench, options)
+        rows = draft.rows(options)
         print("\n".join(map(format_row, rows)), flush=True)
         return rows
     form, engines = BITS[name]
-    file = bench.folder / f"{form}.gguf"
+    file = folder / f"{form}.gguf"
     write_file(options.model, file, form)
     ours, theirs = {label: list[dict[str, float]]() for label in engines}, []
     for _ in range(options.rounds):  # in turns, so that a slow minute hits both
         for label, engine in engines.items():
             model = str(file) if "packed_gguf" in engine else options.model
             arguments = {"model": model, "engine": engine, "threads": options.threads}
-            ours[label].append(bench.measure(Work("inference.own", "speeds", arguments)))
+            ours[label].append(frame.measure("own.speeds", arguments))
         theirs.append(of_llama_cpp(options.llama_cpp, file, options.threads))
     file.unlink()
     rows = [row for label, runs in ours.items() for row in _compared(name + label, runs, theirs)]
     if options.peer and "dtype" in engines[""]:
         arguments = {"model": options.model, "threads": options.threads, **engines[""]}
-        speed = bench.measure(Work("inference.peer", "speed", arguments), python=options.peer)["one text"]
+        speed = frame.measure("peer.speed", arguments, python=options.peer)["one text"]
         rows.append(_row(f"transformers, {name}", rows[0]["value"], speed, MIN_RATIO_TRANSFORMERS))
     return rows
 
@@ -145,8 +144,7 @@ def main() -> int:
     options = parser.parse_args()
     print(machine())
     with work_folder() as folder:
-        bench = Bench(folder, folder, options.peer, False, options.rounds)
-        rows = [row for name in options.only for row in rows_of(bench, options, name)]
+        rows = [row for name in options.only for row in rows_of(folder, options, name)]
     return report("inference", rows)
 
 

@@ -2,7 +2,7 @@
 
 import argparse
 
-from tools.bench.data.frame import Bench, Work
+from tools.bench.inference import frame
 from tools.bench.inference.turns import PROMPTS, Side, answer_in_turns, chat_requests
 from tools.lib.program import Row, new_row
 
@@ -30,9 +30,9 @@ def measure(threads: int) -> dict[str, float]:
     }
 
 
-def rows(bench: Bench, options: argparse.Namespace) -> list[Row]:
+def rows(options: argparse.Namespace) -> list[Row]:
     """Measure once, since the sides take hundreds of turns; the limit is for this pair of models."""
-    found = bench.measure(Work("inference.draft", "measure", {"threads": options.threads}))
+    found = frame.measure("draft.measure", {"threads": options.threads})
     row = new_row(
         "a token with a draft, over plain bfloat16",
         1e3 * found["drafted"],

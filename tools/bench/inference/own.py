@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from tools.bench.data.frame import Stopwatch
 from tools.bench.inference.bandwidth import read_bandwidth
+from tools.lib.program import peak_bytes
 
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES
@@ -55,14 +55,14 @@ def speeds(model: str, engine: dict[str, Any], threads: int) -> dict[str, float]
         batcher.close()
     batcher = Batcher(loaded.engine)
     text = batcher.add(TextRequest(name="prompt", ids=tuple(ids[:NUM_PROMPT]), max_new_tokens=1))
-    with Stopwatch() as watch:
-        while not text.ids:
-            batcher.step()
-    metrics["prompt"] = NUM_PROMPT / watch.wall_seconds
-    metrics["first_token_seconds"] = watch.wall_seconds
-    figures = watch.figures(**metrics)  # before the measurement of the bandwidth takes its memory
+    began = time.perf_counter()
+    while not text.ids:
+        batcher.step()
+    metrics["first_token_seconds"] = time.perf_counter() - began
+    metrics["prompt"] = NUM_PROMPT / metrics["first_token_seconds"]
+    metrics["peak_rss_bytes"] = peak_bytes()  # before the measurement of the bandwidth takes its memory
     decoder = loaded.engine.model
     # a pass reads the embedding only where it is the output layer too
     is_tied = "weights" not in engine and decoder.config.tied_embeddings
     num_bytes = kept_bytes(decoder) - (0 if is_tied else kept_bytes(decoder.embed))
-    return figures | {"bandwidth": read_bandwidth(threads), "pass_bytes": num_bytes}
+    return metrics | {"bandwidth": read_bandwidth(threads), "pass_bytes": num_bytes}

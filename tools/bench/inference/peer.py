@@ -4,8 +4,6 @@ import time
 from importlib import import_module
 from pathlib import Path
 
-from tools.bench.data.frame import Stopwatch
-
 NUM_NEW = 64
 
 
@@ -17,9 +15,7 @@ def speed(model: str, threads: int, dtype: str) -> dict[str, float]:
     place, options = (str(path), {}) if path.is_dir() else (str(path.parent), {"gguf_file": path.name})
     loaded = transformers.AutoModelForCausalLM.from_pretrained(place, dtype=dtype, **options).eval()
     ids = torch.arange(100, 116)[None]
-    with Stopwatch() as watch:
-        loaded.generate(ids, do_sample=False, max_new_tokens=2)
-        began = time.perf_counter()
-        loaded.generate(ids, do_sample=False, min_new_tokens=NUM_NEW, max_new_tokens=NUM_NEW)
-        seconds = time.perf_counter() - began
-    return watch.figures(**{"one text": NUM_NEW / seconds})
+    loaded.generate(ids, do_sample=False, max_new_tokens=2)
+    began = time.perf_counter()
+    loaded.generate(ids, do_sample=False, min_new_tokens=NUM_NEW, max_new_tokens=NUM_NEW)
+    return {"one text": NUM_NEW / (time.perf_counter() - began)}

@@ -1,7 +1,7 @@
 """Compare the CPU time of a training step on two ranks with that of torchtitan, over gloo.
 
     python -m venv PEERS/torchtitan
-    PEERS/torchtitan/bin/pip install torch==2.13.0 torchtitan==0.3.0 triton
+    PEERS/torchtitan/bin/pip install torchtitan==0.3.0 torch==2.13.0 triton==3.7.1
     python -m tools.bench.two_ranks --peer PEERS/torchtitan/bin/python
 
 `tokenmill run` and torchtitan's Trainer train a Llama of 5 million parameters from the same weights, on the

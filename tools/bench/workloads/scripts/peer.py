@@ -1,8 +1,13 @@
-"""Plain scripts from the fastest libraries: the baselines of tools.bench.commands.
+"""Plain scripts from the fastest libraries.
 
     peer.py tokens OUT TOKENIZER FILE...
     peer.py dedup OUT FILE...
     peer.py web OUT TOKENIZER LANGUAGE_MODEL WARC...
+    peer.py examples OUT TOKENIZER_FOLDER FILE
+    peer.py perplexity OUT MODEL FILE
+    peer.py pdf OUT FILE...
+    peer.py search OUT ITEMS FILE
+    peer.py first_token OUT MODEL PROMPT
 
 They have no restart, checksums, provenance, statistics or rejected documents, and `web` has simpler filters.
 Each imports only what it needs, since start-up counts.
@@ -13,7 +18,7 @@ import random
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import compress, pairwise
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -166,6 +171,72 @@ def web(out: str, tokenizer_path: str, model_path: str, *paths: str) -> None:
                 documents.write(orjson.dumps({"url": url, "text": text}) + b"\n")
                 ids.write(np.asarray(tokenizer.encode(text + "<|endoftext|>"), np.uint16).tobytes())
             seen.update(bands)
+
+
+def write_rows(out: str, rows: Iterable[dict[str, Any]]) -> None:
+    """Write compressed JSON lines."""
+    with zstandard.open(f"{out}/documents.jsonl.zst", "wb") as file:
+        for row in rows:
+            file.write(orjson.dumps(row) + b"\n")
+
+
+def examples(out: str, tokenizer_folder: str, path: str) -> None:
+    """Write the ids and loss masks of conversations, and print the numbers of tokens and learned tokens."""
+    sys.modules["torch"] = None  # type: ignore[assignment]  # its import would only add seconds and noise
+    import datasets
+    import pyarrow.compute as pc
+    from transformers import PreTrainedTokenizerFast
+
+    tokenizer = PreTrainedTokenizerFast.from_pretrained(tokenizer_folder)
+    options = {"return_dict": True, "return_assistant_tokens_mask": True}
+    options["chat_template"] = Path(tokenizer_folder, "marked.txt").read_text()
+    rows = datasets.Dataset.from_json(path, cache_dir=out)
+    rows = rows.map(lambda batch: tokenizer.apply_chat_template(batch["messages"], **options), batched=True)
+    masks = pc.list_flatten(rows.data["assistant_masks"])
+    print([len(masks), pc.sum(masks).as_py()])
+
+
+def perplexity(out: str, model_path: str, path: str) -> None:
+    """Score each line with KenLM. The only normalization is lower case."""
+    import kenlm
+
+    model = kenlm.Model(model_path)
+    with open(path, "rb") as file:
+        rows = map(orjson.loads, file)
+        write_rows(
+            out, (row | {"score": sum(map(model.score, row["text"].lower().split("\n")))} for row in rows)
+        )
+
+
+def pdf(out: str, *paths: str) -> None:
+    """Write the raw text of PDF files, without any analysis of the layout."""
+    import pypdfium2
+
+    files = map(pypdfium2.PdfDocument, paths)
+    texts = ("\n".join(page.get_textpage().get_text_range() for page in file) for file in files)
+    write_rows(out, ({"text": text} for text in texts))
+
+
+def search(out: str, items_path: str, path: str) -> None:
+    """Print the number of questions that share a 12-gram with a document."""
+
+    def list_grams(text: str) -> Iterator[tuple[str, ...]]:
+        words = re.findall(r"\w+", text.lower())
+        return zip(*(words[start:] for start in range(12)), strict=False)
+
+    questions = [orjson.loads(line)["question"] for line in Path(items_path).read_bytes().splitlines()]
+    index = {gram: question for question in questions for gram in list_grams(question)}
+    print(len({index[gram] for text in read_texts(path) for gram in list_grams(text) if gram in index}))
+
+
+def first_token(out: str, model: str, prompt: str) -> None:
+    """Print the most likely next token, by transformers."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    tokenizer: Any = AutoTokenizer.from_pretrained(model)
+    network: Any = AutoModelForCausalLM.from_pretrained(model)
+    ids = network.generate(**tokenizer(prompt, return_tensors="pt"), max_new_tokens=1, do_sample=False)
+    print(tokenizer.decode(ids[0, -1:]), flush=True)
 
 
 if __name__ == "__main__":

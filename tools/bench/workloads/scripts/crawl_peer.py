@@ -1,4 +1,4 @@
-"""datatrove's FineWeb pipeline in one process, for tools.bench.headlines; runs with the peer's Python.
+"""datatrove's FineWeb pipeline in one process; runs with the peer's Python.
 
     crawl_peer.py FOLDER LANGUAGE_MODEL TOKENIZER WARC...
 

@@ -1,1 +1,0 @@
-"""The program ``python -m tools.bench.data`` and its parts."""

@@ -1,1 +1,0 @@
-"""The program ``python -m tools.bench.headlines`` and its parts."""

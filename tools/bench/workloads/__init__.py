@@ -1,0 +1,1 @@
+"""The program ``python -m tools.bench.workloads`` and its parts."""

@@ -1,0 +1,1 @@
+"""Scripts that the workloads time. Some of them run with the Python of a peer."""
