@@ -80,6 +80,19 @@ def test_explain_says_why_no_task_is_working_on_a_shard(run: Path, folders: dict
     assert "launch aa is working through the job's shards" in text_of(run, "upper/1")
 
 
+def test_explain_ignores_the_times_of_a_heartbeat_about_another_shard(
+    run: Path, folders: dict[str, JobFolder]
+) -> None:
+    drive(run)
+    launch(folders["upper"], "aa")
+    attempt(folders["upper"], 1, "aa-1", "running", started=time.time() - 60)
+    heartbeat = {"task": 0, "pid": 4, "state": "working", "seconds": 3600.0, "uptime_seconds": 7200.0}
+    folders["upper"].write_heartbeat("aa", heartbeat | {"shard": 0})
+    assert "UTC (1 min" in text_of(run, "upper/1")
+    folders["upper"].write_heartbeat("aa", heartbeat | {"shard": 1})
+    assert "UTC (1 h" in text_of(run, "upper/1")
+
+
 def test_explain_shows_host_duration_and_progress_message_of_a_running_attempt(
     run: Path, folders: dict[str, JobFolder]
 ) -> None:

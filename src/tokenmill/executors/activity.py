@@ -164,17 +164,14 @@ def unseen_launches(launches: Sequence[Launch], queue: QueueAnswer) -> set[str]:
 def running_seconds(folder: JobFolder, attempt: Mapping[str, Any]) -> float:
     """Return the seconds for which an attempt has been running.
 
-    The task's heartbeat gives this time if there is one. Otherwise the start time is compared with this
-    host's clock, which may differ from that of the task's host.
+    The task's heartbeat gives this time once it names the attempt's shard. Until then, the start time is
+    compared with this host's clock, which may differ from that of the task's host.
     """
     record = AttemptRecord(attempt)
     launch = record.launch
     task = 0 if folder.job.layout == "gang" else (record.task or 0)
     heartbeat = folder.heartbeat(launch, task)
-    if heartbeat is None or heartbeat.get("pid") != record.pid:
+    if heartbeat is None or (heartbeat.get("pid"), heartbeat.get("shard")) != (record.pid, record.shard):
         return max(0.0, time.time() - record.started)
-    # If the heartbeat does not name this shard, the task's uptime is used in place of the shard's time.
-    is_on_this_shard = heartbeat["shard"] == record.shard
-    seconds = heartbeat["seconds" if is_on_this_shard else "uptime_seconds"]
     age = storage.age_seconds(folder.heartbeat_url(launch, task), folder.run_url or folder.url)
-    return float(seconds) + (age or 0.0)
+    return float(heartbeat["seconds"]) + (age or 0.0)
