@@ -23,6 +23,7 @@ from tokenmill.mapping.calls import current_run_url, list_stop_signals
 from tokenmill.mapping.item_files import NODE_FOLDERS, ItemPaths
 from tokenmill.mapping.live_output import LiveOutput
 from tokenmill.mapping.placeholders import CommandTemplate
+from tokenmill.mapping.records import STDOUT_LABEL
 from tokenmill.mapping.shell_process import run_script
 from tokenmill.mapping.signals import describe_exit
 
@@ -210,5 +211,5 @@ class _Capture(contextlib.ExitStack):
             with self:  # closes the file again
                 self._spill()
         stdout = os.fsencode(f"stored in {self.file.url}") if self.file else bytes(self.stdout)
-        parts = [tail.rstrip(), b"the command's stdout: " + stdout if stdout else b""]
+        parts = [tail.rstrip(), STDOUT_LABEL.encode() + stdout if stdout else b""]
         return b"\n".join(parts).strip().decode(errors="backslashreplace")

@@ -21,7 +21,7 @@ from tokenmill.executors.launch import is_queued
 from tokenmill.mapping.batches import MapConfig, read_function, read_indices, read_part
 from tokenmill.mapping.outcomes import list_saved, load_outcomes, pack_outcomes, save_outcomes, select_recent
 from tokenmill.mapping.process import FunctionProcess
-from tokenmill.mapping.records import ItemRecord, RecordKind, failure_record
+from tokenmill.mapping.records import ItemRecord, RecordKind, describe_cause, failure_record
 from tokenmill.mapping.signals import describe_exit
 from tokenmill.mapping.stopping import MAX_RESTARTS, StopRelay
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
@@ -149,8 +149,11 @@ class _Batch:
             time.sleep(KILL_WAIT_SECONDS)
 
     def _summarize_failures(self) -> str:
-        """Return the shard's error message, which lists the first few failed items."""
-        summary = "\n  ".join(map(self._describe_failure, self._failures[:_MAX_NAMED]))
+        """Return the shard's error message, which lists the first few failed items with their causes."""
+        lines = []
+        for failure in self._failures[:_MAX_NAMED]:
+            lines += [self._describe_failure(failure), describe_cause(failure)]
+        summary = "\n  ".join(filter(None, lines))
         if len(self._failures) > _MAX_NAMED:
             summary += "\n  see the logs for the other failures"
         if len(self._indices) <= 1:

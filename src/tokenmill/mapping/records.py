@@ -18,6 +18,9 @@ import cloudpickle
 _HEADER = struct.Struct("<BIQ")  # a record's kind, position and data length
 _PROTOCOL = 5
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes})
+STDOUT_LABEL = "the command's stdout: "
+"""In the details of a failed command, this text stands between its standard error and its output."""
+_MAX_CAUSE_CHARACTERS = 200
 
 
 class RecordKind(enum.IntEnum):
@@ -49,6 +52,18 @@ def failure_record(position: int, message: str, traceback: str = "") -> ItemReco
     """Return the record of a failure. It holds only text, since many exceptions cannot be unpickled."""
     texts = [text.encode(errors="backslashreplace").decode() for text in (message, traceback)]
     return ItemRecord(RecordKind.FAILURE, position, json.dumps(texts).encode())
+
+
+def describe_cause(failure: ItemRecord) -> str:
+    r"""Return the last line of a failure's traceback or standard error, unless its message has that line.
+
+    >>> describe_cause(failure_record(0, "exit code 1", f"trying\nno such file\n{STDOUT_LABEL}42"))
+    'no such file'
+    """
+    message, details = json.loads(failure.data)
+    lines = details.partition(STDOUT_LABEL)[0].strip().splitlines()
+    cause = " ".join(lines[-1].split())[:_MAX_CAUSE_CHARACTERS] if lines else ""
+    return "" if cause in message else cause
 
 
 def take_records(buffer: bytearray) -> list[ItemRecord]:
