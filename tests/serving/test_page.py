@@ -154,6 +154,16 @@ def test_chat_page_renders_markdown_escapes_html_and_collapses_reasoning(browser
             assert page.inner_text(".code button") != "Not allowed"
         assert copied == page.text_content("pre") == CODE
 
+        # The raw answer can be shown and copied.
+        page.click(".show-raw")
+        assert page.text_content(".raw").strip() == ANSWER.strip()
+        expect(page.locator(".answer")).to_be_hidden()
+        page.click(".actions .copy")
+        while (copied := page.evaluate("navigator.clipboard.readText()")) == CODE:
+            assert page.inner_text(".actions .copy") != "Not allowed"
+        assert copied == page.text_content(".raw")
+        page.click(".show-raw")
+
         # The reasoning is hidden until it is opened.
         expect(page.locator(".reasoning div")).to_be_hidden()
         page.click("summary")
@@ -253,6 +263,44 @@ def test_chat_page_applies_settings_shows_token_speed_and_regenerates_answer(bro
         assert history(page, "two") == ["one", "Second", "two"]
         expect(page.locator(".again:visible")).to_have_count(1)
         assert page.eval_on_selector("html", "part => part.scrollWidth - part.clientWidth") == 0
+
+
+@pytest.mark.slow
+def test_chat_page_survives_a_double_click_and_keeps_conversation_and_settings_on_reload(
+    browser: Any,
+) -> None:
+    model = PacedModel(family("qwen"))
+    with visit(browser, model) as page:
+        page.click("text=Settings")
+        page.fill("#temperature", "0")
+        model.write("<think>\nHm.\n</think>\n\n2*3*4 and __init__", until="Hm.")
+        page.fill("#text", "one")
+        page.dblclick("#send")
+        expect(page.locator(".reasoning")).to_contain_text("Hm.")
+        model.write(model.reply)
+        expect(page.locator(".answer")).to_have_text("234 and init")
+        expect(page.locator("#send")).to_have_text("Send")
+
+        # A question that has no answer yet returns to the input box.
+        model.write("Late", until="")
+        send(page, "two")
+        page.reload()
+        expect(page.locator("#text")).to_have_value("two")
+        expect(page.locator(".answer em")).to_have_text("3")
+        assert page.text_content(".reasoning div") == "Hm."
+        assert page.input_value("#temperature") == "0"
+        page.click(".show-raw")
+        assert page.inner_text(".raw") == "2*3*4 and __init__"
+        model.write("Fine")
+        assert history(page, "three") == ["one", "2*3*4 and __init__", "three"]
+
+        page.click("#reset")
+        page.select_option("#mode", "completion")
+        send(page, "Once")
+        expect(page.locator(".note")).to_have_text("End of the text.")
+        page.reload()
+        expect(page.locator(".turn > :first-child")).to_have_text(["OnceFine"])
+        assert page.input_value("#mode") == "completion"
 
 
 def test_chat_page_auto_scrolls_with_answer_until_user_scrolls_up(browser: Any) -> None:

@@ -16,6 +16,16 @@ function element(tag, className = "", text = "") {
   return Object.assign(document.createElement(tag), {className, textContent: text})
 }
 
+function copyButton(getText) {
+  const button = element("button", "copy", "Copy")
+  button.hidden = !navigator.clipboard  // it exists only on localhost and with HTTPS
+  button.onclick = async () => {
+    button.textContent = await navigator.clipboard.writeText(getText()).then(() => "Copied", () => "Not allowed")
+    setTimeout(() => { button.textContent = "Copy" }, 1500)
+  }
+  return button
+}
+
 // ---- Requests
 
 async function request(path, body, signal) {
@@ -73,13 +83,7 @@ function describeSpeed(numTokens, milliseconds) {
 function withCodeBar(pre) {
   const box = element("div", "code"), bar = element("div")
   bar.append(element("span", "", pre.firstChild.className.replace("language-", "") || "text"))
-  if (navigator.clipboard) {  // only on localhost and with HTTPS
-    const copy = bar.appendChild(element("button", "", "Copy"))
-    copy.onclick = async () => {
-      copy.textContent = await navigator.clipboard.writeText(pre.textContent).then(() => "Copied", () => "Not allowed")
-      setTimeout(() => { copy.textContent = "Copy" }, 1500)
-    }
-  }
+  bar.append(copyButton(() => pre.textContent))
   pre.replaceWith(box)
   box.append(bar, pre)
 }
@@ -143,24 +147,70 @@ class Turn {
   text = ""
   // The pair that the turn has added to `messages`
   messages = []
+  // The turn that this one regenerates, until this one has an answer
+  replaced = null
 
   constructor(prompt) {
     this.prompt = prompt
+    this.node.turn = this
     const again = element("button", "again", "Regenerate")
     again.onclick = () => mayRun() && regenerate(this)
-    this.actions.append(again, this.speed)
+    this.actions.append(again, copyButton(() => this.text), this.speed)
+  }
+
+  save() {
+    return {prompt: this.prompt, text: this.text, note: this.note.textContent, speed: this.speed.textContent}
+  }
+
+  restore(saved) {
+    this.text = saved.text
+    this.note.textContent = saved.note
+    this.speed.textContent = saved.speed
   }
 }
 
 class ChatTurn extends Turn {
   #reasoning = element("details", "reasoning")
   #view = new MarkdownView()
+  #raw = element("div", "raw")
 
   constructor(prompt) {
     super(prompt)
     this.#reasoning.hidden = true
     this.#reasoning.append(element("summary", "", "Reasoning…"), element("div"))
-    this.node.append(element("div", "user", prompt), this.#reasoning, this.#view.node, this.note, this.actions)
+    const toggle = element("button", "show-raw", "Raw")
+    toggle.title = "Show exactly what the model wrote"
+    const showRaw = (isRaw) => {
+      toggle.ariaPressed = String(isRaw)
+      this.#raw.textContent = isRaw ? this.text : ""
+      this.#raw.hidden = !isRaw
+      this.#view.node.hidden = isRaw
+    }
+    showRaw(false)
+    toggle.onclick = () => showRaw(this.#raw.hidden)
+    this.speed.before(toggle)
+    this.node.append(element("div", "user", prompt), this.#reasoning, this.#view.node, this.#raw, this.note, this.actions)
+  }
+
+  save() {
+    return {...super.save(), mode: "chat", reasoning: this.#reasoning.lastChild.textContent}
+  }
+
+  restore(saved) {
+    super.restore(saved)
+    this.#reasoning.lastChild.textContent = saved.reasoning
+    this.#reasoning.hidden = !saved.reasoning
+    this.#view.show(this.text)
+    this.#end(messages)
+  }
+
+  #end(history) {
+    this.#reasoning.firstChild.textContent = "Reasoning"
+    this.#view.finish()
+    // many templates refuse roles that do not alternate
+    if (this.text.trim()) this.messages = [{role: "user", content: this.prompt}, {role: "assistant", content: this.text}]
+    else this.text = ""
+    history.push(...this.messages)
   }
 
   async generate(signal) {
@@ -183,12 +233,7 @@ class ChatTurn extends Turn {
         reason = finish_reason || reason
       }
     } finally {
-      summary.textContent = "Reasoning"
-      this.#view.finish()
-      // many templates refuse roles that do not alternate
-      if (this.text.trim()) this.messages = [asked, {role: "assistant", content: this.text}]
-      else this.text = ""
-      history.push(...this.messages)
+      this.#end(history)
     }
     return reason === "length" ? "The answer has reached the limit on tokens." : ""
   }
@@ -205,6 +250,16 @@ class CompletionTurn extends Turn {
     this.#more.onclick = () => mayRun() && run(this)
     this.actions.prepend(this.#more)
     this.node.append(box, this.note, this.actions)
+  }
+
+  save() {
+    return {...super.save(), mode: "completion", isOver: this.#more.hidden && this.node.ariaBusy !== "true"}
+  }
+
+  restore(saved) {
+    super.restore(saved)
+    this.#answer.textContent = this.text
+    this.#more.hidden = saved.isOver
   }
 
   async generate(signal) {
@@ -228,6 +283,7 @@ class CompletionTurn extends Turn {
 
 function regenerate(old) {
   const turn = new old.constructor(old.prompt)
+  turn.replaced = old
   messages.length -= old.messages.length
   old.node.replaceWith(turn.node)
   at("text").focus()
@@ -302,6 +358,32 @@ function newChat() {
   at("text").focus()
 }
 
+// ---- The conversation and the settings stay in the tab's storage, so that they survive a reload
+
+const SAVED_FIELDS = ["mode", "system", "temperature", "text"]
+
+function saveSession() {
+  const fields = Object.fromEntries(SAVED_FIELDS.map((id) => [id, at(id).value]))
+  const turns = []
+  for (const {turn} of at("talk").querySelectorAll(".turn:not(.unanswered)")) {
+    const answered = turn.text.trim() ? turn : turn.replaced
+    if (answered) turns.push(answered.save())
+    else fields.text = [turn.prompt, fields.text].filter(Boolean).join("\n")
+  }
+  sessionStorage.setItem("session", JSON.stringify({fields, turns}))
+}
+
+function restoreSession() {
+  const {fields = {}, turns = []} = JSON.parse(sessionStorage.getItem("session")) ?? {}
+  for (const [id, value] of Object.entries(fields)) at(id).value = value
+  fitText()
+  for (const saved of turns) {
+    const turn = saved.mode === "chat" ? new ChatTurn(saved.prompt) : new CompletionTurn(saved.prompt)
+    turn.restore(saved)
+    at("talk").append(turn.node)
+  }
+}
+
 // ---- Scrolling: the view follows the answer until the user scrolls up
 
 const view = at("view")
@@ -366,6 +448,12 @@ at("form").onsubmit = (event) => {
   else send()
   at("text").focus()
 }
+// Send and Stop are one button, so the second click of a double click would undo the first.
+at("send").onclick = (event) => {
+  if (event.detail < 2) return
+  event.preventDefault()
+  at("text").focus()
+}
 at("text").oninput = fitText
 at("text").onkeydown = (event) => {
   if (event.key !== "Enter" || event.shiftKey || event.isComposing) return
@@ -382,5 +470,8 @@ at("key-form").onsubmit = (event) => {
   at("login").close()
   start()
 }
+addEventListener("pagehide", saveSession)
+document.addEventListener("visibilitychange", saveSession)  // a browser may discard a hidden tab
+restoreSession()
 showMode()
 start()
