@@ -69,6 +69,13 @@ def test_document_funnel_counts_unreadable_records_and_prints_the_top_drop_reaso
     assert capsys.readouterr().out == ""
 
 
+def test_document_funnel_keeps_every_drop_reason():
+    reasons = {f"reason_{count}": count for count in range(1, 13)}
+    [row] = funnel_of([job("x", {}, counted("a", 100, 22, **reasons))])
+    for dropped in (row["dropped"], row["blocks"][0]["dropped"]):
+        assert sum(count for _, count in dropped) == 78
+
+
 def test_reading_summary_lists_unreadable_and_skipped_records_per_job(capsys):
     read = {"read/documents": 1500, "read/broken/json": 3, "read/skipped/empty": 7, "read/broken/csv": 5}
     rows = reading_of([job("first", {}, read), job("second", {}, {"read/documents": 9})])

@@ -50,11 +50,13 @@ def test_no_output_or_page_has_an_original_although_the_first_jobs_ran_without_t
     with served_app(make_app([str(run)], "key")) as url:
         query = {"token": "key", "run": "run", "part": "report"}
         views = [{"view": "results"}, {"view": "jobs", "job": "clean"}, {"view": "jobs", "job": "dedup"}]
+        views.append({"view": "dropped", "job": "dedup", "reason": "dedup: duplicate"})
         shown += [httpx.get(f"{url}/api/view", params=query | view, trust_env=False).text for view in views]
     for text in shown:
         assert not list_originals(text.replace(data.name, ""))  # the path that the user has typed stays
-    for text in shown[-6:]:
+    for text in shown[-7:]:
         assert "My parcel is late again" in text
+    assert shown[-1].count("My parcel is late again") == 2  # the duplicate and its original
 
     # The table and the published data set do not even have the file's name.
     run_command("run", "publish", "--data", run, "--to", tmp_path / "set", "-o", tmp_path / "publishing")

@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-_MAX_REASONS = 8
 _CONTENT = re.compile(r"content/(\w+)/(?:kept|rejected/.*)")
 
 
@@ -43,8 +42,8 @@ def funnel_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
             "documents_in": blocks[0]["documents_in"] or blocks[0]["documents"],
             "documents": blocks[-1]["documents"] - num_dropped_by_writer,
             "bytes": job["kept_bytes"],
-            "dropped": [list(item) for item in dropped.most_common(_MAX_REASONS)],
-            "unread": _top_counts(counters, "read/broken/"),
+            "dropped": [list(item) for item in dropped.most_common()],
+            "unread": _list_counts(counters, "read/broken/"),
             "blocks": blocks,
         }
         # Content kinds are counted as documents leave the pipeline. For a job that only upsamples, the
@@ -71,7 +70,7 @@ def _count_content(counters: Mapping[str, float]) -> list[dict[str, Any]]:
             "documents": int(counters.get(f"content/{kind}/kept", 0)),
             "dropped": [
                 [name.replace("/", ": ", 1), count]
-                for name, count in _top_counts(counters, f"content/{kind}/rejected/")
+                for name, count in _list_counts(counters, f"content/{kind}/rejected/")
             ],
         }
         for kind, total in totals.most_common()
@@ -127,16 +126,16 @@ def reading_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
         counts: Mapping[str, float] = job["counters"]
         row: dict[str, Any] = {"name": job["name"], "documents": int(counts.get("read/documents", 0))}
         for group in ("broken", "skipped", "noted"):
-            row[group] = _top_counts(counts, f"read/{group}/")
+            row[group] = _list_counts(counts, f"read/{group}/")
         if row["broken"] or row["skipped"] or row["noted"]:
             rows.append(row)
     return rows
 
 
-def _top_counts(counters: Mapping[str, float], prefix: str) -> list[list[Any]]:
-    """Return the largest counters whose names start with ``prefix``, as [rest of the name, count]."""
+def _list_counts(counters: Mapping[str, float], prefix: str) -> list[list[Any]]:
+    """Return the counters whose names start with ``prefix`` as [rest of the name, count], largest first."""
     counts = {name.removeprefix(prefix): int(n) for name, n in counters.items() if name.startswith(prefix)}
-    return [list(item) for item in Counter(counts).most_common(_MAX_REASONS)]
+    return [list(item) for item in Counter(counts).most_common()]
 
 
 def list_configured_blocks(config: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -165,7 +164,7 @@ def blocks_of(counters: Mapping[str, float], config: Mapping[str, Any]) -> list[
             "documents": counters[f"{name}/documents_out"],
             "bytes_in": counters.get(f"{name}/bytes_in", 0),
             "bytes": counters.get(f"{name}/bytes_out", 0),
-            "dropped": _top_counts(counters, f"{name}/dropped/"),
+            "dropped": _list_counts(counters, f"{name}/dropped/"),
         }
         for name in names
     ]

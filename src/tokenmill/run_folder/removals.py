@@ -54,7 +54,12 @@ _log = logging.getLogger("tokenmill.driver")
 
 def has_removals(run_url: str) -> bool:
     """Return whether documents have been removed from a run."""
-    return bool(storage.list_names(storage.join(run_url, FOLDER)))
+    return bool(list_removal_files(run_url))
+
+
+def list_removal_files(run_url: str) -> list[str]:
+    """Return the names of the files that record a run's removals. Each removal changes this list."""
+    return storage.list_names(storage.join(run_url, FOLDER))
 
 
 def differ_by_removals(
@@ -120,12 +125,11 @@ def guard_cache(run_url: str, url: str) -> Iterator[None]:
     Raises:
         InputChangedError: a removal ran during the block. The file is deleted.
     """
-    folder = storage.join(run_url, FOLDER)
-    files_before = storage.list_names(folder)
+    files_before = list_removal_files(run_url)
     try:
         yield
     finally:
-        if is_unfinished(run_url) or storage.list_names(folder) != files_before:
+        if is_unfinished(run_url) or list_removal_files(run_url) != files_before:
             storage.remove(url)
             raise InputChangedError(
                 "a removal was in progress while the run's documents were read",

@@ -52,6 +52,23 @@ def runs(tmp_path_factory, script, odd_name):
     return work / "runs"
 
 
+@pytest.fixture(scope="session")
+def tuned_runs(tmp_path_factory, runs):
+    """A folder with a pretraining run, two LoRA runs of its model, and one evaluation of both."""
+    work = tmp_path_factory.mktemp("tuned")
+    base = shutil.copytree(runs / "first", work / "runs/base", symlinks=True)
+    rows = work / "rows.csv"
+    rows.write_text("prompt,completion\n" + "".join(f"An owl {n} sees,a boat.\n" for n in range(12)))
+    local = {"executor": "local", "quiet": True}
+    tuning = {"model": str(base), "data": str(rows), "chat_template": "plain", "steps": 4, "batch_size": 2}
+    for name, rank in (("narrow", 2), ("wide", 8)):
+        tokenmill.run("sft", work / "runs" / name, lora_rank=rank, lr=0.01 * rank, **tuning, **local)
+    models = [str(work / "runs" / name) for name in ("narrow", "wide")]
+    items = str(runs.parent / "items.jsonl")
+    tokenmill.evaluate(models, tasks=items, run_dir=work / "runs/scores", shards=1, **local)
+    return work / "runs"
+
+
 @pytest.fixture(scope="module")
 def address(runs):
     """The printed address, with its token."""

@@ -25,20 +25,22 @@ PLACES = ("boat", "key", "lamp")
 
 
 class TableReader(HTMLParser):
-    """Collects the cells of the table of experiments."""
+    """Collects the cells of the tables of experiments."""
 
     def __init__(self):
         super().__init__()
-        self.rows = []
+        self.tables = []
         self.is_inside = False
 
     def handle_starttag(self, tag, attrs):
         if tag == "table":
             self.is_inside = "experiments" in dict(attrs)["class"]
+            if self.is_inside:
+                self.tables.append([])
         if self.is_inside and tag == "tr":
-            self.rows.append([])
+            self.tables[-1].append([])
         if self.is_inside and tag in ("th", "td"):
-            self.rows[-1].append([])
+            self.tables[-1][-1].append([])
 
     def handle_endtag(self, tag):
         if tag == "table":
@@ -46,7 +48,7 @@ class TableReader(HTMLParser):
 
     def handle_data(self, data):
         if self.is_inside:
-            self.rows[-1][-1].append(data)
+            self.tables[-1][-1][-1].append(data)
 
 
 def read_table(folder):
@@ -55,8 +57,11 @@ def read_table(folder):
     assert "could be read" not in page
     reader = TableReader()
     reader.feed(page)
-    _, headings, *rows = ([" ".join(cell) for cell in row] for row in reader.rows)
-    return {row[0]: dict(zip(headings, row, strict=True)) for row in rows}
+    cells_by_name = {}
+    for table in reader.tables:
+        _, headings, *rows = ([" ".join(cell) for cell in row] for row in table)
+        cells_by_name |= {row[0]: dict(zip(headings, row, strict=True)) for row in rows}
+    return cells_by_name
 
 
 def write_quiz(path, num_items):
@@ -117,7 +122,8 @@ def test_evaluation_scores_stay_with_the_weights_when_a_run_is_renamed_or_retrai
     [cell] = read_exams(read_table(served)["renamed"]).values()
     assert cell == f"superseded step 2: {step} superseded: {result}"
     parts = render_view(RunCatalog([str(served)]), Query([("run", "renamed"), ("view", "scores")]))["parts"]
-    assert ">of-result</a></td><td>superseded</td><td>exam</td>" in "".join(parts)
+    scores = re.findall(r"<td>(superseded[^<]*)</td><td><a href=.#run=([\w-]+)", "".join(parts))
+    assert sorted(scores) == [("superseded", "of-result"), ("superseded step 2", "of-step")]
 
 
 @pytest.mark.not_quick
@@ -142,8 +148,9 @@ def test_scores_of_intermediate_checkpoints_are_labelled_with_their_step(copy, r
     table = read_table(copy.parent)
     [cell] = read_exams(table["tuned"]).values()
     assert re.fullmatch(r"\S+ % step 3: \S+ % step 2: \S+ % 1 more", cell)
-    assert list(read_exams(table["first"]).values()) == [""]
-    assert (table["tuned"]["method"], table["tuned"]["model"]) == ("SFT with LoRA", "first")
+    assert not read_exams(table["first"])
+    start_page = "".join(render_view(RunCatalog([str(copy.parent)]), Query())["parts"])
+    assert "method: SFT with LoRA · model: first" in start_page
     parts = render_view(RunCatalog([str(copy.parent)]), Query([("run", "scores")]))["parts"]
     assert re.findall(r"<td>(tuned@\d)</td>", "".join(parts)) == [f"tuned@{step}" for step in (1, 2, 3, 4)]
 

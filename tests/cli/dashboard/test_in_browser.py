@@ -1,14 +1,17 @@
 """``tokenmill ui`` in Chromium, on a desktop and a phone, light and dark."""
 
 import contextlib
+import itertools
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
+import time
 from urllib.parse import parse_qs, urlencode
 
+import ledgers
 import pytest
 from entries import SUPPORT
 from playwright.sync_api import expect
@@ -22,7 +25,7 @@ from tools.lib.browser import (
     running_browser,
     running_ui,
 )
-from tools.lib.runs import wait_until
+from tools.lib.runs import run_cli, wait_until
 
 import tokenmill
 
@@ -211,6 +214,9 @@ def test_shared_ui_link_requires_the_token_and_cannot_escape_the_served_folder(
     with visit(browser, origin, screen, run="first", view="scores") as page:
         expect(page.locator("h1")).to_have_text("This page needs a token")
         assert page.request.get(f"{origin}api/view").status == 401
+        page.get_by_label("token").fill("wrong")
+        page.get_by_role("button").click()
+        expect(page.get_by_role("alert")).to_contain_text("This token is wrong")
         page.get_by_label("token").fill(token)
         page.get_by_role("button").click()
         page.locator(".scores a[href*=quiz]").click()
@@ -248,3 +254,160 @@ def test_chart_zoom_axes_and_smoothing_are_stored_in_the_url(browser, address):
         settle(page)
         assert query()["x"] == "step"
         assert read_traces(page, "loss")[-1]["x"] == [10, 20, 30]
+
+
+def open_tab(page, name):
+    page.locator(".tabs").get_by_text(name).click()
+    expect(page.locator(".tabs [aria-current]")).to_have_text(name)
+
+
+@pytest.mark.slow
+def test_start_page_shows_scores_and_differing_options_of_comparable_runs(browser, tuned_runs):
+    with running_ui(tuned_runs) as (address, _), visit(browser, address) as page:
+        settle(page)
+        expect(page.locator(".list h2")).to_have_text(
+            ["2 fine-tuned models", "1 pretrained model", "1 other run"]
+        )
+        tuned = page.locator(".experiments").first
+        expect(tuned.locator("td:nth-child(3)")).to_have_text(["8e-2", "2e-2"])
+        expect(tuned.locator("td:nth-child(4)")).to_have_text(["8", "2"])
+        expect(page.locator(".experiments tbody tr:has(.score)")).to_have_count(3)
+        for score in page.locator(".score").all():
+            expect(score).to_be_in_viewport(ratio=0.99)
+        names = page.locator(".runs td b")
+        for words, found in (("base", ["wide", "narrow", "base"]), ("lora", ["wide", "narrow"])):
+            page.fill("[name=search]", words)
+            expect(names).to_have_text(found)
+
+
+@pytest.mark.slow
+def test_scores_of_a_separate_evaluation_are_the_same_on_every_page(browser, tuned_runs):
+    def read_scores():
+        return [re.sub(r" ± \S+", "", text) for text in page.locator(".scores td a").all_inner_texts()]
+
+    expected = {}
+    for name in ("narrow", "wide"):
+        [path] = (tuned_runs / "scores").glob(f"jobs/results-{name}-*/data/results/*.json")
+        metrics = json.loads(path.read_text())["tasks"]["quiz"]["metrics"]
+        expected[name] = f"{100 * metrics['accuracy_per_character']['value']:.1f} %"
+    with running_ui(tuned_runs) as (address, _), visit(browser, address) as page:
+        for name, score in expected.items():
+            row = page.locator(".experiments tr", has=page.get_by_label(f"compare {name}"))
+            expect(row.locator(".score").first).to_have_text(score)
+            row.get_by_role("checkbox").check()
+        page.get_by_text("Compare 2 runs").click()
+        expect(page.locator(".options")).to_contain_text("lora.rank")
+        assert read_scores() == list(expected.values())
+        open_tab(page, "Scores")
+        assert read_scores() == list(expected.values())
+        page.locator(".facts-line").get_by_text("wide").click()
+        expect(page.locator("h1")).to_contain_text("wide")
+        open_tab(page, "Scores")
+        assert read_scores() == [expected["wide"]]
+        page.locator(".scores td a").click()
+        expect(page.locator(".item").first).to_be_visible()
+        open_tab(page, "Scores")  # of the evaluation
+        page.locator(".scores").wait_for()
+        assert read_scores() == list(expected.values())
+
+
+@pytest.mark.slow
+def test_compare_leaves_out_a_moved_run_and_saves_a_labelled_chart(browser, runs, tmp_path):
+    for name in ("one", "two", "three"):
+        shutil.copytree(runs / "first", tmp_path / "served" / name, symlinks=True)
+    with running_ui(tmp_path / "served") as (address, _), visit(browser, address) as page:
+        for name in ("one", "two", "three"):
+            page.get_by_label(f"compare {name}").press("Space")
+            expect(page.locator(f".experiments th a[href*='pick={name}']").first).to_be_attached()
+            expect(page.get_by_label(f"compare {name}")).to_be_focused()
+        (tmp_path / "served/two").rename(tmp_path / "moved")
+        page.get_by_text("Compare 2 runs").click()
+        expect(page.locator("h1")).to_have_text("2 runs")
+        page.goto(f"{page.url}&run=two&logy=1")
+        expect(page.locator("#view")).to_contain_text("left out: two")
+        settle(page)
+
+        ticks = page.locator('figure[data-metric="learning_rate"] .ytick text').all()
+        boxes = sorted((tick.bounding_box() for tick in ticks), key=lambda box: box["y"])
+        assert len(boxes) > 1
+        assert all(upper["y"] + upper["height"] <= lower["y"] for upper, lower in itertools.pairwise(boxes))
+
+        # Save the picture as SVG, whose texts can be read.
+        page.evaluate(
+            "() => { const save = Plotly.downloadImage;"
+            "Plotly.downloadImage = (figure, options) => save(figure, {...options, format: 'svg'}) }"
+        )
+        page.hover('figure[data-metric="loss"] > div')
+        with page.expect_download() as download:
+            page.click('figure[data-metric="loss"] .modebar-btn')
+        texts = set(re.findall(r">([^<]+)</text>", download.value.path().read_text()))
+        assert texts >= {"one", "three", "one, held out", "Loss", "step"}
+
+
+@pytest.mark.slow
+def test_running_time_is_that_of_the_shard_and_not_of_its_worker(browser, tmp_path):
+    folder = ledgers.make_run(tmp_path, {"map": 8}, {})["map"]
+    folder.ensure_plan()
+    ledgers.launch(folder, "one")
+    driver = {"host": "elsewhere", "pid": 1, "started": 0, "machine": "other:1", "epoch": 1}
+    (tmp_path / "driver.json").write_text(json.dumps(driver))
+    ledgers.attempt(folder, 4, "one-4", "running", started=time.time() - 60)
+    heartbeat = {"task": 0, "pid": 4, "state": "working", "shard": 3, "seconds": 8, "uptime_seconds": 7200}
+    folder.write_heartbeat("one", heartbeat)
+    query = {"run": tmp_path.name, "view": "jobs", "job": "map", "shard": 4}
+    with running_ui(tmp_path) as (address, _), visit(browser, address, **query) as page:
+        settle(page)
+        assert re.search(r"has been running since .* \(\d min", page.inner_text("#view"))
+
+
+@pytest.mark.slow
+def test_failed_job_shows_its_cause_and_logs_opens_the_failed_shard(browser, tmp_path):
+    files = [__file__, str(tmp_path / "missing"), sys.executable]
+    command = [sys.executable, "-m", "tokenmill.cli", "map", "wc -c {}", *files, "-j1", "--executor=local"]
+    subprocess.run([*command, f"--run-dir={tmp_path}/count"], capture_output=True, check=False)
+    with running_ui(tmp_path) as (address, _), visit(browser, address, run="count") as page:
+        settle(page)
+        first, second = page.inner_text(".jobs .message").splitlines()
+        assert "exit code 1" in first
+        assert second.strip().startswith("wc: ")
+        open_tab(page, "Logs")
+        expect(page.locator("h2").first).to_contain_text("map, shard 1")
+        expect(page.locator("#log")).to_contain_text("No such file or directory")
+
+
+def test_drop_reasons_add_up_and_link_to_the_full_documents(browser, tmp_path, script):
+    def make_text(number):
+        return f"{script} " + " ".join(f"word{number}x{place}" for place in range(400)) + " The end."
+
+    # Each of the rows 1 to 11 is dropped for a reason of its own, and the rows 12 to 36 for a common one.
+    reasons = ["", *(f"rare_{number}" for number in range(11)), *["common"] * 25]
+    rows = [{"id": f"row-{n}", "text": make_text(n), "verdict": reason} for n, reason in enumerate(reasons)]
+    rows.append(rows[0] | {"id": "copy"})
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (tmp_path / "judge.py").write_text(
+        "def judge(document):\n    return document.metadata['verdict'] or True\n"
+    )
+    options = [f"--data={tmp_path}/rows.jsonl", f"--filter={tmp_path}/judge.py:judge", "--executor=local"]
+    run_cli("run", "dedup", *options, f"--run-dir={tmp_path}/runs/clean")
+    with (
+        running_ui(tmp_path / "runs") as (address, _),
+        visit(browser, address, run="clean", view="data") as page,
+    ):
+        settle(page)
+        row = page.locator(".funnel tr", has_text="common").first
+        counts = row.locator(":is(li, summary):visible > :first-child").all_inner_texts()
+        assert (len(counts), sum(map(int, counts))) == (9, 36)
+        assert find_broken_words(page, "#view") == []
+
+        row.get_by_role("link", name="common").click()
+        texts = page.locator(".document blockquote")
+        expect(texts).to_have_text([make_text(number) for number in range(12, 32)])
+        page.get_by_text("next →").click()
+        expect(texts).to_have_text([make_text(number) for number in range(32, 37)])
+
+        open_tab(page, "Data")
+        page.get_by_role("link", name="dedup: duplicate").first.click()
+        expect(texts).to_have_text([make_text(0)] * 2)
+        assert sorted(page.locator(".document article h4").all_inner_texts()) == ["copy", "row-0"]
+        original, duplicate = (text.bounding_box() for text in texts.all())
+        assert original["x"] + original["width"] < duplicate["x"]

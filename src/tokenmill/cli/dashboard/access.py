@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from fastapi import Request
 from fastapi.responses import HTMLResponse, PlainTextResponse, Response
 
-from tokenmill.run_folder.reporting.markup import Html
+from tokenmill.run_folder.reporting.markup import Html, tag
 from tokenmill.run_folder.reporting.page import full_page
 from tokenmill.serving.peers import find_peer_uid
 
@@ -33,16 +33,10 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-_TOKEN_PAGE = full_page(
-    "tokenmill",
-    [
-        Html(
-            "<section><h1>This page needs a token</h1><p>Open the address that <code>tokenmill ui</code> "
-            "printed, or paste the token from the end of that address. Each start of the command has a new "
-            'token.</p><form><input name="token" type="password" aria-label="token" autofocus> '
-            "<button>Open</button></form></section>"
-        )
-    ],
+_TOKEN_FORM = Html(
+    "<p>Open the address that <code>tokenmill ui</code> printed, or paste the token from the end of that "
+    'address. Each start of the command has a new token.</p><form><input name="token" type="password" '
+    'aria-label="token" autofocus> <button>Open</button></form>'
 )
 
 
@@ -74,11 +68,19 @@ class Admission:
         cookie = hmac.new(self._token.encode(), str(uid).encode(), "sha256").hexdigest()
         has_token_in_url = _is_same(request.query_params.get("token", ""), self._token)
         if not (has_token_in_url or _is_same(request.cookies.get(cookie_name, ""), cookie)):
-            return HTMLResponse(_TOKEN_PAGE, 401)
+            return HTMLResponse(_render_token_page(was_token_given="token" in request.query_params), 401)
         response = await answer(request)
         if has_token_in_url:
             response.set_cookie(cookie_name, cookie, httponly=True, samesite="lax")
         return response
+
+
+def _render_token_page(*, was_token_given: bool) -> Html:
+    refusal = tag("p.failure", "This token is wrong, or is from an earlier start.", role="alert")
+    content = tag(
+        "section", tag("h1", "This page needs a token"), refusal if was_token_given else "", _TOKEN_FORM
+    )
+    return full_page("tokenmill", [content])
 
 
 def _is_same(text: str, secret: str) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from tokenmill import storage
 from tokenmill.cli.dashboard.caching import Polled, RecentResults, poll_seconds
 from tokenmill.cli.dashboard.experiments.score_index import RunScores, ScoreIndex
+from tokenmill.cli.dashboard.experiments.trained_models import TrainedModel
 from tokenmill.cli.dashboard.open_run import OpenRun
 from tokenmill.cli.dashboard.query import Query
 from tokenmill.cli.dashboard.run_facts import RunFacts, read_facts
@@ -17,6 +18,7 @@ from tokenmill.config.values import check_range
 from tokenmill.errors import InputError
 from tokenmill.operations.runs.disk import MAX_MEASURED_FILES, DiskUse, measure_folders
 from tokenmill.operations.runs.listing import RunSummary, RunWatch, find_runs, poll_all
+from tokenmill.run_folder.files.paths import is_run
 
 MAX_COMPARED_RUNS = 32
 _NUM_PROGRESS_STEPS = 200
@@ -57,6 +59,11 @@ class RunCatalog:
         self._facts[run.url] = (version, facts)
         return facts
 
+    def trained_models(self, name: str) -> Sequence[TrainedModel]:
+        """Return the models that a run trains. A run that has only just appeared may have none yet."""
+        run = self.summaries().get(name)
+        return self.facts(run).models if run else ()
+
     def index_scores(self) -> ScoreIndex:
         """Return the evaluation results of all runs, indexed by the weights that were scored."""
         oldest_first = sorted(self.summaries().items(), key=lambda item: item[1].created)
@@ -86,15 +93,18 @@ class RunCatalog:
         }
 
     def runs(self, query: Query) -> list[OpenRun]:
-        """Return the runs that a query names, of which there is at least one.
+        """Return the runs that a query names, without those that have been moved or deleted.
 
         Raises:
-            InputError: there is no such run.
+            InputError: none of the runs exists.
             ConfigError: the query names too many runs.
         """
         names = query.values("run") or [""]
         check_range({"the number of compared runs": len(names)}, at_most=MAX_COMPARED_RUNS)
-        return [self._open_run(name) for name in names]
+        urls = self._urls.get()
+        # The list of runs is a few seconds old, so check that each of several runs is still there.
+        existing = [name for name in names if name in urls and (len(names) == 1 or is_run(urls[name]))]
+        return [self._open_run(name) for name in existing or names]
 
     def _open_run(self, name: str) -> OpenRun:
         if (url := self._urls.get().get(name)) is None:

@@ -3,6 +3,7 @@
 The page asks for the text after a byte offset, and gets the offset for its next request. Secrets are hidden.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 from tokenmill.cli.dashboard.open_run import OpenRun
@@ -20,11 +21,12 @@ MAX_LOG_BYTES = 200_000
 def find_attempt(run: OpenRun, query: Query) -> tuple[str, AttemptRecord | None]:
     """Return the job and the attempt record that a query names.
 
-    The default job is the last running one. Without one, it is the last failed job, then the last stopped or
-    cancelled job, then the last complete job. The default record is that of rank 0 in the newest attempt.
+    The default job is the last failed one. Without one, it is the last running job, then the last stopped or
+    cancelled job, then the last complete job. For a failed job, the default record is that of the rank which
+    has made a shard fail. Otherwise it is that of rank 0 in the newest attempt.
     """
     jobs = run.now.jobs
-    state_priority = {"running": 0, "failed": 1, "stopped": 2, "cancelled": 2, "complete": 3}
+    state_priority = {"failed": 0, "running": 1, "stopped": 2, "cancelled": 2, "complete": 3}
     last_first = reversed(list(jobs))
     by_interest = sorted(
         last_first, key=lambda name: state_priority.get(jobs[name].status.state, len(state_priority))
@@ -34,7 +36,20 @@ def find_attempt(run: OpenRun, query: Query) -> tuple[str, AttemptRecord | None]
     for name in ("shard", "attempt", "rank"):
         if wanted := query.text(name):
             records = [record for record in records if str(getattr(record, name)) == wanted]
+    failures = _list_last_failures(records) if jobs[job].status.state == "failed" else []
+    if failures:
+        return job, min(failures, key=lambda record: (record.is_peer_loss, record.shard, record.rank))
     return job, max(records, key=lambda record: (-record.rank, record.started), default=None)
+
+
+def _list_last_failures(records: Sequence[AttemptRecord]) -> list[AttemptRecord]:
+    """Return the failed records of each shard's last attempt. ``records`` has the newest attempts first."""
+    last_attempts: dict[int, str] = {}
+    for record in records:
+        last_attempts.setdefault(record.shard, record.attempt)
+    return [
+        record for record in records if record.has_failed and record.attempt == last_attempts[record.shard]
+    ]
 
 
 def read_log(run: OpenRun, query: Query) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from tokenmill.run_folder.files.events import Event, read_events
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.masking import Mask, find_masks
 from tokenmill.run_folder.reading import driver_of, read_run
+from tokenmill.run_folder.removals import list_removal_files
 from tokenmill.storage.confinement import check_url
 
 Value = TypeVar("Value")
@@ -76,10 +77,10 @@ class OpenRun:
         self.redactor = redactor_of(url)
         self._snapshot = Polled(self._poll, poll_seconds(url))
         self._lock = threading.Lock()
-        self._reset(created=0.0)
+        self._reset(version=None)
 
-    def _reset(self, created: float) -> None:
-        self._created = created
+    def _reset(self, version: object) -> None:
+        self._version = version
         self._watch = RunWatch(self.url)
         self._results = RecentResults(_MAX_RESULTS)
         self._events: dict[str, Event] = {}
@@ -130,8 +131,10 @@ class OpenRun:
         record = read_run(self.url)
         for row in record["jobs"]:
             check_url(storage.join(self.url, row["folder"]))
-        if record["created"] != self._created:  # the folder was deleted, and holds another run now
-            self._reset(record["created"])
+        # The folder may hold another run now, or a removal may have erased documents that results quote.
+        version = (record["created"], list_removal_files(self.url))
+        if version != self._version:
+            self._reset(version)
         self._results.max_count = _MAX_RESULTS + _RESULTS_PER_JOB * len(record["jobs"])
         summary = self._watch.poll()
         jobs = {view.status.name: view for view in self._watch.views}

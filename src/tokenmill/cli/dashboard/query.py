@@ -63,6 +63,11 @@ class Query:
         """Return a query that has only the parameters ``names``."""
         return Query(pair for pair in self._pairs if pair[0] in names)
 
+    def changed(self, name: str, values: Iterable[str]) -> "Query":
+        """Return a query in which the parameter ``name`` has other values."""
+        kept = [pair for pair in self._pairs if pair[0] != name]
+        return Query([*((name, value) for value in values), *kept])
+
     def address(self, **changes: str | int | list[str]) -> str:
         """Return the URL fragment of this view with some parameters changed. An empty value removes one.
 

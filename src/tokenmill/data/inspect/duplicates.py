@@ -1,8 +1,8 @@
-"""Find dropped duplicates together with their survivors, which ``tokenmill inspect`` shows side by side."""
+"""Find dropped duplicates together with their survivors, which ``inspect`` and ``ui`` show side by side."""
 
 import heapq
 import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from tokenmill.data.dedup.order import hash_contents, hash_names
@@ -32,19 +32,49 @@ def find_pairs(rejected: Iterable[Document], kept: Mapping[str, Iterable[Documen
     shown = heapq.nsmallest(
         _NUM_PAIRS, duplicates, key=lambda document: (document.metadata["duplicate_similarity"], document.id)
     )
-    survivors: dict[int, Document] = {}
+    survivors: dict[str, Document] = {}
     for reason, documents in kept.items():
-        waiting: dict[str, list[int]] = {}
-        for index, dropped in enumerate(shown):
-            if dropped.metadata.get("reason") == reason and "duplicate_of" in dropped.metadata:
-                waiting.setdefault(dropped.metadata["cluster_id"], []).append(index)
-        ids = {shown[indices[0]].metadata["duplicate_of"] for indices in waiting.values()}
+        search = SurvivorSearch([dropped for dropped in shown if dropped.metadata.get("reason") == reason])
+        search.look_through(documents)
+        survivors |= search.found
+    return [DuplicatePair(dropped, survivors.get(dropped.metadata["cluster_id"])) for dropped in shown]
+
+
+class SurvivorSearch:
+    """A search for the survivors of some dropped duplicates.
+
+    Attributes:
+        waiting: the id of each survivor that has not been found yet, by ``cluster_id``. The id is None for a
+            job without the check, which records only the cluster.
+        found: the survivors by ``cluster_id``.
+    """
+
+    def __init__(self, duplicates: Sequence[Document]) -> None:
+        self.waiting: dict[str, str | None] = {}
+        for metadata in (dropped.metadata for dropped in duplicates):
+            # A survivor in an earlier run does not have the cluster's id, so only its own id can find it.
+            can_be_found = "duplicate_of" in metadata or metadata.get("reason") == "duplicate"
+            if can_be_found and "cluster_id" in metadata:
+                self.waiting[metadata["cluster_id"]] = metadata.get("duplicate_of")
+        self.found: dict[str, Document] = {}
+
+    def look_through(self, documents: Iterable[Document]) -> None:
+        """Take the survivors from ``documents``, and stop reading once none is missing."""
+        if not self.waiting:
+            return
+        ids = set(self.waiting.values())
         for document in documents:
             if document.id in ids:  # ids need not be unique, so the cluster's id decides
-                survivors |= dict.fromkeys(waiting.pop(_name_cluster(document), ()), document)
-            if not waiting:
-                break
-    return [DuplicatePair(dropped, survivors.get(index)) for index, dropped in enumerate(shown)]
+                cluster = _name_cluster(document)
+            elif None in ids:
+                cluster = str(document.metadata.get("cluster_id"))
+            else:
+                continue
+            if cluster in self.waiting:
+                del self.waiting[cluster]
+                self.found[cluster] = document
+            if not self.waiting:
+                return
 
 
 def _name_cluster(survivor: Document) -> str:

@@ -30,14 +30,7 @@ _EXCERPT_CHARACTERS = 1200
 _SAMPLES = ("Kept documents", "Dropped documents")
 """Titles of the pipeline's own figures that are left out, since this page shows such samples itself."""
 _PAIRS_TITLE = "Duplicates side by side"
-_STYLE = Html(
-    f"""<style>{tokens.STYLE}"""
-    """
-.pair { display: grid; grid-template-columns: 1fr 1fr; gap: 16px }
-.pair > div { min-width: 0 } .pair blockquote { white-space: pre-wrap; overflow-wrap: anywhere }
-@media (max-width: 760px) { .pair { grid-template-columns: 1fr } }
-</style>"""
-)
+_STYLE = Html(f"<style>{tokens.STYLE}</style>")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,7 +130,7 @@ def document_files(folder: JobFolder) -> dict[str, list[Piece]]:
 
 def make_search_index(ports: Mapping[str, Sequence[Piece]], url: str) -> None:
     """Atomically write one search index of a job's kept and dropped documents; see ``search``."""
-    documents = (document for pieces in ports.values() for piece in pieces for document in _documents(piece))
+    documents = (document for pieces in ports.values() for piece in pieces for document in read_piece(piece))
     with search.temporary_index_folder() as folder:
         search.make_index(documents, folder)
         buffer = io.BytesIO()
@@ -157,7 +150,7 @@ def _inspect(
             if num_documents >= settings.most_documents:
                 num_unread_files += len(pieces) - index
                 break
-            for document in _documents(piece):
+            for document in read_piece(piece):
                 num_documents += 1
                 domain = domains.setdefault(domain_of(document.url) or UNKNOWN, Domain())
                 _count_document(domain, document, settings.documents_per_domain)
@@ -185,7 +178,7 @@ def _find_duplicate_pairs(
 
     def read(pieces: Iterable[Piece]) -> Iterator[Document]:
         documents = (
-            document for piece in pieces if storage.exists(piece.url) for document in _documents(piece)
+            document for piece in pieces if storage.exists(piece.url) for document in read_piece(piece)
         )
         return itertools.islice(documents, max_documents)
 
@@ -199,12 +192,13 @@ def _find_duplicate_pairs(
     )
 
 
-def _documents(piece: Piece) -> Iterator[Document]:
+def read_piece(piece: Piece) -> Iterator[Document]:
+    """Yield the documents that begin in a piece of a documents file."""
     yield from read_documents([piece], ReaderConfig(format="jsonl"))
 
 
 def _count_document(domain: Domain, document: Document, num_samples: int) -> None:
-    reason = _reason_of(document)
+    reason = reason_of(document)
     if reason:
         domain.dropped += 1
         domain.reasons[reason] = domain.reasons.get(reason, 0) + 1
@@ -213,7 +207,7 @@ def _count_document(domain: Domain, document: Document, num_samples: int) -> Non
     add_to_sample(domain.samples["dropped" if reason else "kept"], document, num_samples)
 
 
-def _reason_of(document: Document) -> str:
+def reason_of(document: Document) -> str:
     """Return "BLOCK: REASON" for a dropped document, or "" for a kept one."""
     block = document.metadata.get("rejected_by")
     return f"{block}: {document.metadata.get('reason', '')}" if block else ""
@@ -274,19 +268,25 @@ def _documents_part(inspection: Inspection, settings: InspectionSettings) -> Htm
 
 
 def _duplicate_pair(pair: DuplicatePair) -> Html:
-    """Render a survivor and its dropped duplicate in two columns."""
     metadata = pair.dropped.metadata
     if pair.survivor is not None:
-        survivor = _article(pair.survivor)
+        survivor = render_document(pair.survivor)
     elif "duplicate_of" in metadata:
         survivor = tag(
             "p.quiet", f"{metadata['duplicate_of']}, which is not among the documents that were read"
         )
     else:
         survivor = tag("p.quiet", "a document of an earlier run, whose text is gone")
-    title = f"dropped, with the similarity {metadata['duplicate_similarity']}"
+    return render_pair(survivor, pair.dropped)
+
+
+def render_pair(survivor: Html, dropped: Document, max_characters: int = _EXCERPT_CHARACTERS) -> Html:
+    """Render a dropped duplicate beside its rendered survivor, in two columns."""
+    similarity = dropped.metadata.get("duplicate_similarity")
+    title = "dropped" if similarity is None else f"dropped, with the similarity {similarity}"
     kept_column = tag("div", tag("h4", "kept"), survivor)
-    return tag("div.pair.samples", kept_column, tag("div", tag("h4", title), _article(pair.dropped)))
+    dropped_column = tag("div", tag("h4", title), render_document(dropped, max_characters))
+    return tag("div.pair.samples", kept_column, dropped_column)
 
 
 def _funnel(counters: Mapping[str, float]) -> Html:
@@ -324,21 +324,18 @@ def _domain(name: str, domain: Domain) -> Html:
     for title in ("kept", "dropped"):
         # The heap entries are negated, so this sorts the samples by ascending hash.
         entries = sorted(domain.samples[title], key=lambda item: (-item[0], -item[1]))
-        articles = join(*(_article(document) for _, _, document in entries)) or tag("p.quiet", "none")
+        articles = join(*(render_document(document) for _, _, document in entries)) or tag("p.quiet", "none")
         columns.append(tag("div", tag("h4", title), articles))
     summary = join(f"{name} ", tag("small", f"{domain.kept:,} kept, {domain.dropped:,} dropped"))
     return tag("details", tag("summary", summary), tag("div.pair.samples", *columns))
 
 
-def _article(document: Document) -> Html:
+def render_document(document: Document, max_characters: int = _EXCERPT_CHARACTERS) -> Html:
+    """Render a document's URL or id, the reason why it was dropped, and the beginning of its text."""
     text = document.text
-    shown = (
-        text
-        if len(text) <= _EXCERPT_CHARACTERS
-        else f"{text[:_EXCERPT_CHARACTERS]} … ({len(text):,} characters)"
-    )
-    notes = [_reason_of(document), _metadata_note(document.metadata)]
-    note = join(*(tag("p.quiet", line) for line in notes if line))
+    shown = text if len(text) <= max_characters else f"{text[:max_characters]} … ({len(text):,} characters)"
+    notes = [reason_of(document), _metadata_note(document.metadata)]
+    note = tag("p.quiet", " · ".join(filter(None, notes))) if any(notes) else ""
     title = document.url or document.id
     return tag("article", tag("h4", title), note, tag("blockquote", shown or "(no text)"))
 

@@ -63,7 +63,13 @@ thead th { color: var(--soft);
   font-weight: 500 } .number { text-align: right; white-space: nowrap } tbody th { font-weight: 500 }
 td { overflow-wrap: break-word } figure.table td { white-space: pre-line }
 .funnel { min-width: 560px; width: 100% } .bars { width: 100% }
-.funnel td { width: 24% }
+.funnel td { width: 22%; padding-right: 20px } .funnel tbody th { width: 19% }
+.funnel th .quiet { white-space: nowrap } .funnel thead th:last-child { padding-left: calc(4em + 8px) }
+.reasons { list-style: none; margin: 0; padding: 0 } .funnel details { margin: 0 }
+.reasons li, .funnel summary { display: flex; gap: 8px; font-size: 13px; margin: 0 !important }
+:is(.reasons li, .funnel summary) > :first-child { flex: none; min-width: 4em; text-align: right }
+.funnel summary > :last-child::after { content: " ▸" }
+.funnel [open] > summary > :last-child::after { content: " ▾" }
 .funnel td:last-child { width: auto } .scroll + h3, .scroll + p + h3 { margin-top: 22px }
 .meter { height: 10px; border-radius: 3px; background: var(--line); overflow: hidden; margin-top: 5px }
 .meter { display: flex } .meter i { display: block; height: 100%; min-width: 1px }
@@ -80,6 +86,8 @@ figure { margin: 0; min-width: 0 } figure.wide { grid-column: 1 / -1 } figcaptio
 .samples { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 420px), 1fr)) }
 .samples { gap: 14px 22px }
 .samples article { border-left: 3px solid var(--line); padding: 2px 0 2px 14px; min-width: 0 }
+.samples.pair { grid-template-columns: 1fr 1fr; gap: 16px } .pair > div { min-width: 0 }
+@media (max-width: 760px) { .samples.pair { grid-template-columns: 1fr } }
 .samples h4 { overflow-wrap: anywhere }
 blockquote { margin: 0; white-space: pre-wrap; overflow-wrap: anywhere; font-size: 14px;
   max-height: 15em; overflow-y: auto }

@@ -42,13 +42,18 @@ def name_options(
     values = defaults | dict(_list_sections(config)) | format_options(config)
     values_by_name = {}
     for full_key, value in values.items():
-        key = full_key.removeprefix(f"{kind.config_at}.")
-        if key.partition(".")[0] in _WRITTEN_BY_TOKENMILL:
+        if is_internal_option(kind, full_key):
             continue
+        key = full_key.removeprefix(f"{kind.config_at}.")
         flag = own_flags.get(f"{job}.{full_key}") or standard_flags.get(key)
         short_key = key if kind.is_training else f"{job}.{key}"
         values_by_name[flag or short_key] = value
     return values_by_name
+
+
+def is_internal_option(kind: JobKind, key: str) -> bool:
+    """Return whether a dotted key of a job's config was filled in by tokenmill, and so is not compared."""
+    return key.removeprefix(f"{kind.config_at}.").partition(".")[0] in _WRITTEN_BY_TOKENMILL
 
 
 def read_own_flags(run_url: str) -> dict[str, str]:

@@ -17,6 +17,7 @@ from tokenmill.cli.dashboard.experiments.stored_scores import (
     WeightsSource,
 )
 from tokenmill.cli.dashboard.experiments.trained_models import TrainedWeights
+from tokenmill.cli.dashboard.query import Query
 
 _SUPERSEDED = "superseded"
 _EARLIER = "earlier evaluation"
@@ -40,6 +41,15 @@ class FoundScore:
     origin: RunScores
     mark: str
     """Empty for a score of the model's final weights. Otherwise a label such as "step 500"."""
+
+    @property
+    def address(self) -> str:
+        """The URL of the page with the items behind the score."""
+        stored = self.origin.stored
+        task = self.score.measure.benchmark
+        return Query().address(
+            run=self.origin.run, view="items", job=stored.job, model=stored.model, task=task
+        )
 
 
 class ScoreIndex:

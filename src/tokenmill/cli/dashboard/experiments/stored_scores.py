@@ -4,7 +4,7 @@ The UI's table of experiments joins them with trained models through ``score_ind
 """
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -42,6 +42,8 @@ class MeasuredScore:
     value: float
     stderr: float | None
     num_items: int | None
+    random_baseline: float | None
+    """The score of random guessing, if it is known."""
     is_share: bool
     """Whether the score is shown as a percentage."""
     is_lower_better: bool
@@ -106,12 +108,12 @@ def read_stored_scores(
                 digest=result["model"].get("digest") or "",
                 step=result["model"].get("step"),
                 sources=sources,
-                scores=list(_list_scores(result)),
+                scores=list(list_scores(result)),
             )
     return sorted(scores_by_key.values(), key=lambda stored: given_names.find_position(stored.label))
 
 
-def _list_scores(result: Mapping[str, Any]) -> Iterator[MeasuredScore]:
+def list_scores(result: Mapping[str, Any]) -> Iterator[MeasuredScore]:
     """Yield the scores that the terminal's table shows, without their mean."""
     entries = {**result["tasks"], **result["groups"]}
     seen_benchmarks = set()
@@ -128,11 +130,36 @@ def _list_scores(result: Mapping[str, Any]) -> Iterator[MeasuredScore]:
             value=estimate.value,
             stderr=estimate.stderr,
             num_items=row.num_items,
+            random_baseline=row.random_baseline,
             is_share=row.is_share,
-            is_lower_better=row.metric in lower_is_better,
+            is_lower_better=row.is_lower_better or row.metric in lower_is_better,
             is_primary=row.benchmark not in seen_benchmarks,
         )
         seen_benchmarks.add(row.benchmark)
+
+
+def title_measures(measures: Collection[BenchmarkMeasure]) -> dict[BenchmarkMeasure, str]:
+    """Return a title for each measure, in the order of the benchmarks' names.
+
+    If a benchmark was run with different items or prompts, its titles get a number, as in "name (2)".
+    """
+    setups: dict[str, list[str]] = {}
+    for benchmark, setup in sorted({(measure.benchmark, measure.setup) for measure in measures}):
+        setups.setdefault(benchmark, []).append(setup)
+    titles = {}
+    for measure in sorted(measures, key=lambda measure: (measure.benchmark, measure.setup)):
+        titles[measure] = measure.benchmark
+        if len(setups[measure.benchmark]) > 1:
+            titles[measure] += f" ({setups[measure.benchmark].index(measure.setup) + 1})"
+    return titles
+
+
+def find_best(scores: Sequence[MeasuredScore]) -> float | None:
+    """Return the best value among scores of one measure, or None if they do not differ."""
+    values = {score.value for score in scores}
+    if len(values) < 2:
+        return None
+    return min(values) if scores[0].is_lower_better else max(values)
 
 
 def _find_sources(

@@ -16,6 +16,7 @@ from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import is_job, list_folder_names, name_job
 from tokenmill.run_folder.history import TrainingHistory
+from tokenmill.run_folder.jobs.kinds import RoleStage
 from tokenmill.run_folder.jobs.ports import TASKS_OPTION
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import diverged_jobs
@@ -50,6 +51,7 @@ class TrainedModel:
     job: str
     origin: str
     """The job's name in the recipe. It differs from ``job`` for the copies that a sweep makes."""
+    stage: RoleStage
     outline: TrainingOutline
     options: Mapping[str, str]
     """The options of the job and of its data jobs, by the names of ``option_names``."""
@@ -101,6 +103,7 @@ def read_trained_models(
         model = TrainedModel(
             job=job,
             origin=origins[job],
+            stage=graph.kinds[job].stage,
             outline=outline,
             options=options | _describe_resources(graph.jobs[job]["resources"]),
             weights=weights,

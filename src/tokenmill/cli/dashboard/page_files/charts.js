@@ -13,7 +13,9 @@ const MARKS = {
   rollback: { symbol: "triangle-left", colour: "--bad", words: "rollback to", height: 0.92, hasLine: true },
   "not finite": { symbol: "square", colour: "--bad", words: "the loss is not finite at", height: 0.97 },
 };
-const CONFIG = { responsive: true, displaylogo: false, showTips: false, doubleClick: false, modeBarButtons: [["toImage"]] };
+const CONFIG = { responsive: true, displaylogo: false, showTips: false, doubleClick: false };
+const PICTURE = { format: "png", width: 1000, height: 520, scale: 2 };
+const NUM_TICKS = 6;
 
 let library = null;
 let clickTimer = 0;
@@ -83,7 +85,7 @@ function heldoutTraces(training, names, axis, prefix) {
     const [trace] = lineTraces({ ...training, colour }, line, axis, `${prefix}${asText(name)}, `);
     const symbol = HELDOUT_SYMBOLS[index % HELDOUT_SYMBOLS.length];
     const marker = { symbol, size: line.x.length <= MAX_DOTS ? 9 : 4 };
-    return [{ ...trace, name: asText(name), mode: "lines+markers", marker, line: { ...trace.line, dash: "dot" } }];
+    return [{ ...trace, name: asText(name), meta: `${asText(training.label)}, ${asText(name)}`, mode: "lines+markers", marker, line: { ...trace.line, dash: "dot" } }];
   });
 }
 
@@ -111,8 +113,28 @@ function markTraces(training, axis, prefix) {
   });
 }
 
-function buildLayout(address, axis, isSmall) {
-  const grid = { gridcolor: cssColour("--line"), zeroline: false, exponentformat: "B", minorloglabels: "complete", nticks: 6 };
+// Plotly would label every digit of an axis that spans about one power of ten, and these labels overlap.
+function chooseLogTicks(traces) {
+  const powers = traces.filter((trace) => !trace.yaxis).flatMap((trace) => trace.y.filter((y) => y > 0).map(Math.log10));
+  const span = powers.reduce((a, b) => Math.max(a, b), -Infinity) - powers.reduce((a, b) => Math.min(a, b), Infinity);
+  if (span > 2) return { dtick: Math.ceil(span / NUM_TICKS) };
+  return span > 0.7 ? { dtick: "D2" } : {}; // D2 labels the digits 1, 2 and 5
+}
+
+// On the page, the caption and the runs' names are outside the plot. A saved picture needs them inside.
+// A trace's `meta` is its name in the picture.
+function savePicture(plot) {
+  const data = plot.data.map((trace) => (trace.meta ? { ...trace, name: trace.meta, showlegend: true } : { ...trace }));
+  const layout = structuredClone(plot.layout);
+  layout.yaxis.title = { text: asText(plot.previousSibling.textContent) };
+  Object.assign(layout, { showlegend: true, margin: { l: 72, r: 16, t: 40, b: 48 }, font: { ...layout.font, size: 13 } });
+  return Plotly.downloadImage({ data, layout }, { ...PICTURE, filename: plot.parentNode.dataset.metric });
+}
+
+function buildLayout(address, axis, traces) {
+  const isSmall = traces[0].y.every((y) => y < 1); // 5e-4 is more usual than 500µ
+  const yScale = address.get("logy") === "1" ? { type: "log", ...chooseLogTicks(traces) } : { type: "linear" };
+  const grid = { gridcolor: cssColour("--line"), zeroline: false, exponentformat: "B", minorloglabels: "complete", nticks: NUM_TICKS };
   const ends = ["from", "to"].map((name) => address.get(name) / axis.unit);
   const isZoomed = address.has("from") && address.has("to");
   // A range from a linear axis may begin below zero.
@@ -129,7 +151,7 @@ function buildLayout(address, axis, isSmall) {
     hoverdistance: 30,
     legend: { orientation: "h", x: 0, y: 1, yanchor: "bottom", itemclick: false, itemdoubleclick: false },
     xaxis: { ...grid, title: { text: axis.title, standoff: 4 }, type: axis.isLog ? "log" : "linear", ...(isZoomed && { range }) },
-    yaxis: { ...grid, type: address.get("logy") === "1" ? "log" : "linear", fixedrange: true, exponentformat: isSmall ? "e" : "B" },
+    yaxis: { ...grid, ...yScale, fixedrange: true, exponentformat: isSmall ? "e" : "B" },
     yaxis2: { overlaying: "y", range: [0, 1], visible: false, fixedrange: true },
   };
 }
@@ -186,7 +208,9 @@ async function drawChart(figure, heldout, trainings, address) {
     if (!line) return [];
     const marked = isFirst ? training : { ...training, marks: training.marks.filter((mark) => MARKS[mark.kind].hasLine) };
     const curves = lineTraces(training, line, plot.axis, prefix);
-    if (Object.keys(heldout).length) curves[line.smooth ? 1 : 0].name = "training";
+    const curve = curves[line.smooth ? 1 : 0];
+    curve.meta = asText(training.label);
+    if (Object.keys(heldout).length) curve.name = "training";
     return [...curves, ...markTraces(marked, plot.axis, prefix)];
   });
   for (const training of trainings) {
@@ -197,9 +221,9 @@ async function drawChart(figure, heldout, trainings, address) {
   if (!isFirst) traces.push({ x: ends, y: ends.map(() => 0), yaxis: "y2", mode: "none", hoverinfo: "skip", showlegend: false });
   const named = new Map(traces.filter((trace) => trace.name).map((trace) => [trace.name, trace]));
   named.forEach((trace) => (trace.showlegend = true));
-  const isSmall = traces[0].y.every((y) => y < 1); // 5e-4 is more usual than 500µ
   const showlegend = isFirst || Object.keys(heldout).length > 0;
-  await Plotly.react(plot, traces, { ...buildLayout(address, plot.axis, isSmall), showlegend }, CONFIG);
+  const modeBarButtons = [[{ name: "save", title: "Save as a picture", icon: Plotly.Icons.camera, click: savePicture }]];
+  await Plotly.react(plot, traces, { ...buildLayout(address, plot.axis, traces), showlegend }, { ...CONFIG, modeBarButtons });
   if (!drawnPlots.has(plot)) listen(plot);
   drawnPlots.add(plot);
 }

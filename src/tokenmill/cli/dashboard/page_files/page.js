@@ -16,6 +16,17 @@ function pick(address, names) {
   return String(new URLSearchParams([...address].filter(([name]) => names.includes(name))));
 }
 
+// Return a function that gives the focus back to the same control, after the part's HTML has been replaced.
+function rememberFocus(part) {
+  const focused = document.activeElement;
+  const listControls = () => [...part.querySelectorAll("a, button, input, select, summary")];
+  const position = listControls().indexOf(focused);
+  if (position < 0) return () => {};
+  // Rows may change places, so a checkbox is found by its label.
+  const isSame = (control, n) => (focused.ariaLabel ? control.ariaLabel === focused.ariaLabel : n === position);
+  return () => listControls().find(isSame)?.focus({ preventScroll: true });
+}
+
 // Parts that have not changed stay, with their charts, their focus and what is selected in them.
 function showParts(parts) {
   while (view.children.length > parts.length) view.lastChild.remove();
@@ -24,9 +35,11 @@ function showParts(parts) {
     if (part.shownHtml === html) return;
     const scrolled = [...part.querySelectorAll(".scroll")].map((each) => each.scrollLeft);
     const opened = [...part.querySelectorAll("details")].map((each) => each.open);
+    const restoreFocus = rememberFocus(part);
     part.innerHTML = part.shownHtml = html;
     part.querySelectorAll(".scroll").forEach((each, n) => scrolled[n] && (each.scrollLeft = scrolled[n]));
     part.querySelectorAll("details").forEach((each, n) => (each.open = opened[n] ?? each.open));
+    restoreFocus();
   });
 }
 
@@ -80,8 +93,11 @@ async function update(address, signal, tags) {
   if (answer) {
     tags.view = answer.tag;
     document.title = `${answer.title} · tokenmill`;
-    const place = pick(address, ["run", "view", "task", "shard", "attempt", "rank"]);
-    if (place !== shownPlace) view.replaceChildren();
+    const place = pick(address, ["run", "view", "task", "shard", "attempt", "rank", "reason", "file", "position"]);
+    if (place !== shownPlace) {
+      view.replaceChildren();
+      scrollTo(0, 0);
+    }
     shownPlace = place;
     showParts(answer.parts);
     showControls(address);

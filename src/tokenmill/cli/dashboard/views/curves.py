@@ -6,6 +6,7 @@ The page's script draws the charts. With several training jobs, their scores and
 from collections.abc import Sequence
 from dataclasses import asdict
 
+from tokenmill.cli.dashboard.catalog import RunCatalog
 from tokenmill.cli.dashboard.open_run import OpenRun
 from tokenmill.cli.dashboard.query import Query
 from tokenmill.cli.dashboard.series import AXIS_COLUMNS, DEFAULT_SMOOTHING, MAX_SMOOTHING
@@ -22,7 +23,7 @@ _SAMPLES_HELP = "Click a point to see the samples of its step."
 _EPISODES_HELP = "Click a point to see the best and the worst episode near its step."
 
 
-def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
+def render(catalog: RunCatalog, runs: Sequence[OpenRun], query: Query) -> list[Html]:
     """Return the view's HTML parts, with empty containers that the page's script fills."""
     choice = choose_trainings(runs, query)
     parts = [section("Curves", note("No training job has started its steps yet."))]
@@ -46,7 +47,7 @@ def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
             tag("div", id="samples"),
         ]
     if len(runs) > 1 or len(choice.trainings) > 1:
-        parts += [render_score_table(runs), render_differences(runs, choice.trainings)]
+        parts += [render_score_table(catalog, runs), render_differences(runs, choice.trainings)]
     return parts
 
 

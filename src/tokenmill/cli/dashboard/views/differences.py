@@ -3,9 +3,11 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from tokenmill.cli.dashboard.experiments.option_names import is_internal_option
 from tokenmill.cli.dashboard.job_options import format_options, read_sized_config
 from tokenmill.cli.dashboard.open_run import OpenRun
 from tokenmill.cli.dashboard.trainings import ShownTraining
+from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.reporting.markup import Html, note, section, table, tag
 
 _MAX_CHARACTERS = 200
@@ -19,12 +21,12 @@ def render_differences(runs: Sequence[OpenRun], trainings: Sequence[ShownTrainin
     include those of the jobs before it, since an ablation often changes only the data.
     """
     columns = {
-        training.label: read_job_options(training.run, training.run.now.lineage(training.job))
+        training.label: _read_compared_options(training.run, training.run.now.lineage(training.job))
         for training in trainings
     }
     for run in runs:
         if all(training.run is not run for training in trainings):
-            columns[run.name] = read_job_options(run, run.now.jobs)
+            columns[run.name] = _read_compared_options(run, run.now.jobs)
     rows = []
     # A group is "inputs" or "jobs.NAME". In each column it has a mapping of options, or is absent.
     for group in dict.fromkeys(group for column in columns.values() for group in reversed(column)):
@@ -42,6 +44,21 @@ def render_differences(runs: Sequence[OpenRun], trainings: Sequence[ShownTrainin
     cells = ([tag("code", key), *map(format_cell, values)] for key, *values in rows)
     content = table(["option", *columns], cells, "options") if rows else note("All options are the same.")
     return section("Options that differ", content)
+
+
+def _read_compared_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, str]]:
+    """Return the result of ``read_job_options`` without the internal options of training jobs."""
+    now = run.now
+    groups = read_job_options(run, jobs)
+    for job, kind in read_kinds(now.record).items():
+        if job in jobs and kind.is_training:
+            group = f"jobs.{now.origin(job)}"
+            groups[group] = {
+                key: value
+                for key, value in groups[group].items()
+                if not is_internal_option(kind, key.removeprefix("config."))
+            }
+    return groups
 
 
 def read_job_options(run: OpenRun, jobs: Collection[str]) -> dict[str, dict[str, str]]:

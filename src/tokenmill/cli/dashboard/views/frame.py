@@ -11,6 +11,7 @@ from tokenmill.cli.dashboard.trainings import has_curves
 from tokenmill.cli.dashboard.verdicts import read_verdict
 from tokenmill.cli.dashboard.views import (
     curves,
+    dropped,
     items,
     jobs,
     log,
@@ -23,12 +24,13 @@ from tokenmill.cli.dashboard.views import (
 )
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.reporting import units
-from tokenmill.run_folder.reporting.markup import Html, choices, join, link, pill, tag
+from tokenmill.run_folder.reporting.markup import Html, choices, join, link, note, pill, tag
 
 _SINGLE_RUN_VIEWS: dict[str, Callable[[OpenRun, Query], list[Html]]] = {
     "results": report.render_results,
     "items": items.render,
     "data": report.render_data,
+    "dropped": dropped.render,
     "options": options.render,
     "jobs": jobs.render,
     "nodes": nodes.render,
@@ -37,6 +39,8 @@ _SINGLE_RUN_VIEWS: dict[str, Callable[[OpenRun, Query], list[Html]]] = {
 }
 _MULTI_RUN_VIEWS = {"curves": curves.render, "scores": scores.render}
 _TABS = ("curves", "results", "scores", "data", "options", "jobs", "nodes", "logs", "scheduler")
+_PARENT_TABS = {"items": "scores", "dropped": "data"}
+"""The tab under which each view without a tab of its own is shown."""
 
 
 def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
@@ -47,6 +51,9 @@ def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
     # Choose the view. Only some views can compare several runs.
     runs = catalog.runs(query)
     run = runs[0]
+    names = [shown_run.name for shown_run in runs]
+    missing_names = [name for name in query.values("run") if name not in names]
+    query = query.changed("run", names)
     if len(runs) > 1:
         view = query.choice("view", _MULTI_RUN_VIEWS)
         title = f"{len(runs)} runs"
@@ -56,19 +63,19 @@ def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
         view = query.choice("view", dict.fromkeys([default_view, *_MULTI_RUN_VIEWS, *_SINGLE_RUN_VIEWS]))
         title = run.name
         heading = _render_run_heading(run)
+    if missing_names:
+        heading = join(heading, note("Not in the served folders, and left out: ", ", ".join(missing_names)))
 
-    # Render the tabs and the view. The items view has no tab, and is shown under Scores.
+    # Render the tabs and the view.
     tab_names = _MULTI_RUN_VIEWS if len(runs) > 1 else _TABS
     addresses = {name.title(): query.only("run").address(view=name) for name in tab_names}
-    tabs = choices(addresses, "Scores" if view == "items" else view.title(), "tabs")
+    tabs = choices(addresses, _PARENT_TABS.get(view, view).title(), "tabs")
     if view in _MULTI_RUN_VIEWS:
-        body = _MULTI_RUN_VIEWS[view](runs, query)
+        body = _MULTI_RUN_VIEWS[view](catalog, runs, query)
     else:
         body = _SINGLE_RUN_VIEWS[view](run, query)
     if len(runs) == 1 and view == "curves":
         body = [_render_verdicts(run), *body]
-    if len(runs) == 1 and view == "scores":
-        body = [*body, scores.render_evaluations(catalog, run)]
     parts = [heading, tabs, *body]
     for shown_run in runs:
         parts = [_redact(part, shown_run) for part in parts]

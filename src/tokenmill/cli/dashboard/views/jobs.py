@@ -36,10 +36,10 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     """Return the table of jobs, or the job or shard that the query names."""
     now = run.now
     if not query.text("job"):
-        return [_render_job_table(list(now.jobs.values()), query)]
+        return [_render_job_table(run, list(now.jobs.values()), query)]
     job = query.choice("job", now.jobs)
     job_query = query.only("run", "view", "job")
-    parts = [_render_job_table([now.jobs[job]], query)]
+    parts = [_render_job_table(run, [now.jobs[job]], query)]
     if query.text("shard"):
         shard = query.count("shard")
         records = [record.stored for record in run.read_attempts(job) if record.shard == shard]
@@ -65,7 +65,7 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     ]
 
 
-def _render_job_table(views: Sequence[JobView], query: Query) -> Html:
+def _render_job_table(run: OpenRun, views: Sequence[JobView], query: Query) -> Html:
     rows = [
         [
             link(tag("b", view.status.name), query.only("run").address(view="jobs", job=view.status.name)),
@@ -73,11 +73,26 @@ def _render_job_table(views: Sequence[JobView], query: Query) -> Html:
             _render_progress(view),
             rate_label(view),
             tasks_label(view),
-            _shorten(view.words) or ", ".join(f"{name} {units.si(n)}" for name, n in view.counters.items()),
+            _render_message(run, view, query),
         ]
         for view in views
     ]
     return tag("section", table(["job", "state", "progress", "ETA", "tasks", ""], rows, "jobs"))
+
+
+def _render_message(run: OpenRun, view: JobView, query: Query) -> Html:
+    """Render a job's message or else its counters. A failed job also gets a link to its log."""
+    status = view.status
+    if not view.words:
+        return join(", ".join(f"{name} {units.si(count)}" for name, count in view.counters.items()))
+    mask = run.find_mask(status.name)
+    may_quote_document = status.state == "failed" or not status.message  # an error, or a line of the log
+    message = tag(
+        "div.message", _shorten(mask.text(view.words) if mask and may_quote_document else view.words)
+    )
+    if status.state != "failed":
+        return message
+    return join(message, link("Open the log", query.only("run").address(view="logs", job=status.name)))
 
 
 def _shorten(text: str) -> str:
@@ -196,7 +211,12 @@ def _attempt_cells(record: AttemptRecord, job: str, query: Query, mask: Mask | N
     """Return the table cells for an attempt's node, duration, log and error."""
     seconds = "" if record.seconds is None else units.duration(record.seconds)
     error = _shorten(mask.text(record.failure.message) if mask else record.failure.message)
-    return [record.host, seconds, link(record.attempt, log_address(record.stored, job, query)), error]
+    return [
+        record.host,
+        seconds,
+        link(record.attempt, log_address(record.stored, job, query)),
+        tag("div.message", error),
+    ]
 
 
 def log_address(record: Mapping[str, Any], job: str, query: Query) -> str:

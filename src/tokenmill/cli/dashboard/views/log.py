@@ -4,7 +4,7 @@ from tokenmill.cli.dashboard.logs import find_attempt
 from tokenmill.cli.dashboard.open_run import OpenRun
 from tokenmill.cli.dashboard.query import Query
 from tokenmill.cli.dashboard.views.jobs import attempt_table, log_address
-from tokenmill.run_folder.reporting.markup import Html, choices, note, section, tag
+from tokenmill.run_folder.reporting.markup import Html, choices, note, pill, section, tag
 
 
 def render(run: OpenRun, query: Query) -> list[Html]:
@@ -19,8 +19,9 @@ def render(run: OpenRun, query: Query) -> list[Html]:
         "pre", id="log", data_query=log_address(record.stored, job, query).removeprefix("#"), tabindex=0
     )
     newest_first = sorted(run.read_attempts(job), key=lambda attempt: -attempt.started)
+    heading = tag("h2", title, " ", pill(record.outcome) if record.has_failed else "")
     return [
         job_selector,
-        section(title, note(f"attempt {record.attempt} on {record.host}"), log_container),
+        tag("section", heading, note(f"attempt {record.attempt} on {record.host}"), log_container),
         attempt_table(run, [attempt.stored for attempt in newest_first], job, query),
     ]

@@ -56,13 +56,15 @@ def _sort_value(text: str) -> tuple[bool, float, str]:
 
 
 def _build_column(name: str, values: Collection[str]) -> TableColumn[ModelRow]:
+    texts = _shorten_values(name, values)
     return TableColumn(
         key=_KEY_PREFIX + name,
         title=name,
         group="options",
-        cell=functools.partial(_render_cell, name, _shorten_values(name, values)),
+        cell=functools.partial(_render_cell, name, texts),
         sort_value=lambda row: _sort_value(row.options[name]) if name in row.options else None,
         is_number=any(read_number(value) is not None for value in values),
+        num_characters=min(_MAX_CHARACTERS, max(map(len, [name, *texts.values()]))),
     )
 
 

@@ -3,11 +3,13 @@
 ``dashboard.views.frame`` renders these views. Each is cached until the run's report is collected again.
 """
 
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from tokenmill.cli.dashboard.open_run import OpenRun
 from tokenmill.cli.dashboard.query import Query
+from tokenmill.cli.dashboard.views.dropped import locate_documents
 from tokenmill.operations.report import add_curves
 from tokenmill.operations.report_sections.data import data_html
 from tokenmill.operations.report_sections.results import results_html
@@ -36,11 +38,11 @@ def _draw_results(report: Mapping[str, Any]) -> Html:
 
 def render_data(run: OpenRun, query: Query) -> list[Html]:
     """Render the document counts after each stage, and the example counts of fine-tuning jobs."""
-    return _render(run, "counts of documents or rows", _draw_data)
+    return _render(run, "counts of documents or rows", functools.partial(_draw_data, run))
 
 
-def _draw_data(report: Mapping[str, Any]) -> Html:
-    parts = [data_html(report)]
+def _draw_data(run: OpenRun, report: Mapping[str, Any]) -> Html:
+    parts = [data_html(report, functools.partial(locate_documents, run, report))]
     for job in report["jobs"]:
         counters = job["counters"]
         kind = read_kind(job.get("kind"), job["entry"], {})

@@ -10,7 +10,12 @@ from collections import Counter
 from collections.abc import Sequence
 
 from tokenmill.cli.dashboard.experiments.score_index import FoundScore
-from tokenmill.cli.dashboard.experiments.stored_scores import BenchmarkMeasure, MeasuredScore
+from tokenmill.cli.dashboard.experiments.stored_scores import (
+    BenchmarkMeasure,
+    MeasuredScore,
+    find_best,
+    title_measures,
+)
 from tokenmill.cli.dashboard.query import Query
 from tokenmill.cli.dashboard.score_labels import format_score, format_value, is_share_metric
 from tokenmill.cli.dashboard.views.model_rows import ModelRow
@@ -101,24 +106,13 @@ def _build_validation_column(metric: str, urls: tuple[str, ...], suffix: str) ->
 
 
 def list_score_columns(rows: Sequence[ModelRow]) -> list[TableColumn[ModelRow]]:
-    """Return a column for each combination of benchmark, metric and setup that has a score.
-
-    If a benchmark was run with different items or prompts, its titles get a number, as in "name (2)".
-    """
+    """Return a column for each combination of benchmark, metric and setup that has a score."""
     examples: dict[BenchmarkMeasure, MeasuredScore] = {}
     for row in rows:
         for measure, scores in row.scores.items():
             examples.setdefault(measure, scores[0].score)
-    setups: dict[str, list[str]] = {}
-    for benchmark, setup in sorted({(measure.benchmark, measure.setup) for measure in examples}):
-        setups.setdefault(benchmark, []).append(setup)
-    columns = []
-    for measure in sorted(examples, key=lambda measure: (measure.benchmark, measure.setup)):
-        title = measure.benchmark
-        if len(setups[measure.benchmark]) > 1:
-            title += f" ({setups[measure.benchmark].index(measure.setup) + 1})"
-        columns.append(_build_score_column(title, examples[measure], rows))
-    return columns
+    titles = title_measures(examples)
+    return [_build_score_column(title, examples[measure], rows) for measure, title in titles.items()]
 
 
 def _build_score_column(
@@ -127,9 +121,7 @@ def _build_score_column(
     """Build the column of one measure. ``example`` is any score of that measure."""
     measure = example.measure
     read_final_score = functools.partial(_read_final_score, measure)
-    values = [value for value in map(read_final_score, rows) if value is not None]
-    choose_best = min if example.is_lower_better else max
-    best = choose_best(values) if len(set(values)) > 1 else None
+    best = find_best([row.scores[measure][0].score for row in rows if read_final_score(row) is not None])
     # Show percentages only if all scores are shares. A metric that exceeds 1 for one model is not a share,
     # although it may look like one for another model.
     in_percent = all(found.score.is_share for row in rows for found in row.scores.get(measure, ()))
@@ -171,14 +163,11 @@ def _render_score(found: FoundScore, selector: str, *, in_percent: bool) -> Html
     """Render a score as a link to its items, with the standard error and the source in a tooltip."""
     score = found.score
     stored = found.origin.stored
-    address = Query().address(
-        run=found.origin.run, view="items", job=stored.job, model=stored.model, task=score.measure.benchmark
-    )
     with_error = format_score({"value": score.value, "stderr": score.stderr}, in_percent=in_percent)
     text = format_value(score.value, in_percent=in_percent)
     return tag(
         selector,
         f"{found.mark}: {text}" if found.mark else text,
-        href=address,
+        href=found.address,
         title=f"{with_error}, as {stored.label} in {found.origin.run}",
     )

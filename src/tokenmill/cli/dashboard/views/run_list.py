@@ -1,9 +1,11 @@
-"""The start page of the web UI: a table of trained models, and below it a table of all other runs.
+"""The start page of the web UI: tables of trained models, and below them a table of all other runs.
 
-``dashboard.views.frame`` renders this page. The first table has one row for each trained model, with its
-options and scores. Both tables can be searched, sorted and paged.
+``dashboard.views.frame`` renders this page. Each trained model has a row with its options and scores.
+Pretrained and fine-tuned models share few options and benchmarks, so each kind has a table of its own. All
+tables can be searched, sorted and paged.
 """
 
+import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -30,14 +32,17 @@ from tokenmill.run_folder.reporting.markup import Html, join, link, note, tag
 from tokenmill.run_folder.reporting.units import counted
 
 _PAGE_SIZE = 200
-_NUM_LEADING_OPTIONS = 5
-"""The number of option columns before the scores. The rest follow them, to keep the scores on screen."""
+_MAX_LEADING_OPTIONS = 5
+_MAX_LEADING_CHARACTERS = 60
+"""The limits on the option columns before the scores. The rest follow them, to keep the scores on screen."""
+_MODEL_NOUNS = {"training": "pretrained model", "alignment": "fine-tuned model"}
+"""The name of a trained model, by the stage of its job."""
 _MAX_SCORES = 3
 """The most scores that a cell in the table of other runs lists one by one."""
 
 
 def render(catalog: RunCatalog, query: Query) -> list[Html]:
-    """Render the start page: the heading, the search field and the two tables."""
+    """Render the start page: the heading, the search field and the tables."""
     summaries = catalog.summaries()
     all_models, all_others = _list_rows(catalog)
     words = query.text("search").casefold().split()
@@ -47,34 +52,44 @@ def render(catalog: RunCatalog, query: Query) -> list[Html]:
     # The columns keep a reference to `sizes`. It is filled after paging, so that disk usage is requested only
     # for the runs that are shown.
     sizes: dict[str, DiskUse] = {}
-    model_columns = _list_model_columns(models, sizes)
+    groups: dict[str, list[ModelRow]] = {}
+    for row in models:
+        groups.setdefault(_name_group(row), []).append(row)
+    model_columns = {noun: _list_model_columns(rows, sizes) for noun, rows in groups.items()}
     other_columns = _list_other_columns(others, sizes)
     order = query.text("sort")
-    shown_models, model_pages = paginate(sort_rows(models, model_columns, order), query, _PAGE_SIZE)
+    models = [row for noun, rows in groups.items() for row in sort_rows(rows, model_columns[noun], order)]
+    shown_models, model_pages = paginate(models, query, _PAGE_SIZE)
     shown_others, other_pages = paginate(sort_rows(others, other_columns, order), query, _PAGE_SIZE, "others")
     sizes |= catalog.sizes(row.run.url for row in (*shown_models, *shown_others))
 
     tables = []
-    if models:
-        heading = _render_heading("h2", counted(len(models), "trained model"), describe_shared(models))
-        table = render_table(shown_models, model_columns, query, "experiments")
+    for noun, shown in itertools.groupby(shown_models, key=_name_group):
+        heading = _render_heading("h2", counted(len(groups[noun]), noun), describe_shared(groups[noun]))
+        table = render_table(list(shown), model_columns[noun], query, "experiments")
         tables.append(tag("section.list", heading, table, model_pages))
     if others:
         heading = _render_heading("h2", counted(len(others), "other run" if all_models else "run"), "")
         table = render_table(shown_others, other_columns, query, "other-runs")
         tables.append(tag("section.list", heading, table, other_pages))
-    keys = [column.key for column in model_columns] + [column.key for column in other_columns]
+    keys = [column.key for columns in model_columns.values() for column in columns]
+    keys += [column.key for column in other_columns]
     if not tables:
         remark = "No run matches." if summaries else "There is no run yet; a new one will appear here."
         tables.append(tag("section", note(remark)))
     elif order and order.removeprefix("-") not in keys:  # a search may remove the column
         tables.append(note(f"These runs have no column {order.removeprefix('-')}, so the newest come first."))
 
-    # Build the heading and the controls above the tables.
+    return [*_render_controls(catalog, query), *tables]
+
+
+def _render_controls(catalog: RunCatalog, query: Query) -> list[Html]:
+    """Render the page's heading, the search field and the button that compares the ticked runs."""
+    summaries = catalog.summaries()
     folders = join(counted(len(summaries), "run"), " in ", tag("span.folders", ", ".join(catalog.folders)))
-    hint = "Search by name, recipe or state"
+    hint = "Search by name, method, model or state"
     search = tag("input", type="search", name="search", placeholder=hint, aria_label=hint)
-    picked = query.values("pick")
+    picked = [name for name in query.values("pick") if name in summaries]  # a ticked run may have been moved
     compare = tag("a.button", f"Compare {len(picked)} runs", href=Query().address(run=picked))
     # The search field is a separate part of the page, so that it keeps the focus while the others update.
     return [
@@ -84,7 +99,6 @@ def render(catalog: RunCatalog, query: Query) -> list[Html]:
             "div.controls.compare",
             compare if len(picked) > 1 else note("Tick two or more runs to compare them."),
         ),
-        *tables,
     ]
 
 
@@ -102,8 +116,20 @@ def _list_rows(catalog: RunCatalog) -> tuple[list[ModelRow], list[RunRow]]:
     return models, others
 
 
+def _name_group(row: ModelRow) -> str:
+    return _MODEL_NOUNS.get(row.model.stage, "trained model")
+
+
 def _matches(row: RunRow, words: Sequence[str]) -> bool:
-    text = f"{row.name} {row.run.recipe} {row.state}".casefold()
+    """Return whether each word occurs in a row's name, recipe or state, or in the facts about its models."""
+    facts = [row.name, row.run.recipe, row.state]
+    if isinstance(row, ModelRow):
+        outline = row.model.outline
+        # The folders of the data are left out, since they often contain the names of other runs.
+        facts += [outline.method, outline.model, *(url.rpartition("/")[2] for url in outline.data)]
+    else:
+        facts += [stored.label for stored in row.facts.results]
+    text = " ".join(facts).casefold()
     return all(word in text for word in words)
 
 
@@ -115,13 +141,15 @@ def _list_model_columns(
     rows: Sequence[ModelRow], sizes: Mapping[str, DiskUse]
 ) -> list[TableColumn[ModelRow]]:
     options = list_option_columns(rows)
+    widths = itertools.accumulate(column.num_characters for column in options[:_MAX_LEADING_OPTIONS])
+    num_leading = max(1, sum(width <= _MAX_LEADING_CHARACTERS for width in widths))
     return [
         *list_leading_columns(rows),
-        *options[:_NUM_LEADING_OPTIONS],
+        *options[:num_leading],
         *list_score_columns(rows),
         *list_validation_columns(rows),
         *list_training_columns(rows),
-        *(replace(column, group="more options") for column in options[_NUM_LEADING_OPTIONS:]),
+        *(replace(column, group="more options") for column in options[num_leading:]),
         *list_usage_columns(rows, sizes),
     ]
 

@@ -1,22 +1,31 @@
 """The scores view of the web UI: a table of all evaluated models and benchmarks.
 
-Each score is shown with its standard error, and links to the benchmark's items. ``dashboard.views.frame``
-renders this view, and the curves and items views reuse its helpers.
+The table has the scores that the shown runs hold, and those that other runs have computed for their models.
+All are ``MeasuredScore`` values, as on the start page. ``dashboard.views.frame`` renders this view, and the
+curves and items views reuse its helpers.
 """
 
+import functools
 import shlex
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.api.evaluation_results import port_files, read_result
 from tokenmill.cli.dashboard.catalog import RunCatalog
+from tokenmill.cli.dashboard.experiments.score_index import FoundScore
+from tokenmill.cli.dashboard.experiments.stored_scores import (
+    BenchmarkMeasure,
+    MeasuredScore,
+    find_best,
+    list_scores,
+    title_measures,
+)
 from tokenmill.cli.dashboard.open_run import OpenRun
 from tokenmill.cli.dashboard.query import Query
 from tokenmill.cli.dashboard.score_labels import (
     GivenNames,
-    describe_setup,
     format_score,
     format_value,
     is_share,
@@ -24,7 +33,7 @@ from tokenmill.cli.dashboard.score_labels import (
 from tokenmill.cli.dashboard.trainings import has_curves, label_of
 from tokenmill.errors import FormatError, StorageError
 from tokenmill.evaluation.analysis.leaderboard import model_of
-from tokenmill.evaluation.analysis.scorecard import benchmarks_of, find_row, primary_score
+from tokenmill.evaluation.analysis.scorecard import primary_score
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.reporting.markup import Html, join, link, note, section, table, tag
@@ -51,6 +60,11 @@ class ScoredModel:
         """The results of the model's tasks and task groups, by name."""
         return {**self.results["tasks"], **self.results["groups"]}
 
+    @functools.cached_property
+    def primary_scores(self) -> list[MeasuredScore]:
+        """The score of each benchmark's first metric."""
+        return [score for score in list_scores(self.results) if score.is_primary]
+
     def format_score(self, task: str) -> str:
         """Format the primary score of a task or a task group, or return "" if it has none."""
         score = main_score(self.entries[task])
@@ -61,40 +75,27 @@ class ScoredModel:
         return Query().address(run=self.run.name, view="items", job=self.job, model=self.name, task=task)
 
 
-def render(runs: Sequence[OpenRun], query: Query) -> list[Html]:
-    """Return the table of scores."""
-    return [render_score_table(runs) or section("Scores", note("No job here has scores yet."))]
+@dataclass(frozen=True, kw_only=True)
+class _ScoreRow:
+    """One model's scores in the table, each with the URL of its items."""
+
+    label: str
+    cells: dict[BenchmarkMeasure, tuple[MeasuredScore, str]] = field(default_factory=dict)
+    other_runs: set[str] = field(default_factory=set)
+    """The runs that hold the scores, if they are not among the shown runs."""
 
 
-def render_evaluations(catalog: RunCatalog, run: OpenRun) -> Html:
-    """Render the scores that other runs computed for this run's models, and the command to add more."""
-    if not any(has_curves(run, job) for job in run.now.jobs):
-        return join()
-    summaries = catalog.summaries()
-    index = catalog.index_scores()
-    models = catalog.facts(summaries[run.name]).models if run.name in summaries else ()
-    rows = [
-        [
-            link(found.origin.run, Query().address(run=found.origin.run, view="scores")),
-            label_of(model.job if len(models) > 1 else "", found.mark or "result"),
-            measure.benchmark,
-            format_value(found.score.value, in_percent=found.score.is_share),
-        ]
-        for model in models
-        for measure, scores in index.find(model.weights).items()
-        for found in scores
-        if found.score.is_primary and found.origin.run != run.name
-    ]
-    command = tag("code", f"tokenmill evaluate {shlex.quote(run.url)} --tasks FILE")
-    if rows:
-        scores_table = table(["run", "weights", "benchmark", "score"], rows, "scores")
-    else:
-        scores_table = note("No other run in the served folders has evaluated these models.")
-    return section(
-        "Evaluations in other runs",
-        scores_table,
-        tag("p", "To start an evaluation, pass a file of test rows or a benchmark's name: ", command),
-    )
+def render(catalog: RunCatalog, runs: Sequence[OpenRun], query: Query) -> list[Html]:
+    """Return the table of scores, and the command that evaluates the runs' models."""
+    missing = note("No evaluation in the served folders has scored a model here yet.")
+    parts = [render_score_table(catalog, runs) or section("Scores", missing)]
+    urls = [run.url for run in runs if any(has_curves(run, job) for job in run.now.jobs)]
+    if urls:
+        command = tag("code", f"tokenmill evaluate {shlex.join(urls)} --tasks FILE")
+        parts.append(
+            note("To start an evaluation, pass a file of test rows or a benchmark's name: ", command)
+        )
+    return parts
 
 
 def find_scored_models(run: OpenRun) -> list[ScoredModel]:
@@ -163,70 +164,95 @@ def main_score(entry: Mapping[str, Any]) -> dict[str, Any]:
     return dict(score) if score and score["value"] is not None else {}
 
 
-def render_score_table(runs: Sequence[OpenRun]) -> Html:
+def render_score_table(catalog: RunCatalog, runs: Sequence[OpenRun]) -> Html:
     """Render the table of scores by model and benchmark, or nothing if there are no results."""
-    by_run = {run.name: find_scored_models(run) for run in runs}
-    models = [model for run_models in by_run.values() for model in run_models]
-    if not models:
+    index = catalog.index_scores()
+    rows = []
+    for run in runs:
+        prefix = run.name if len(runs) > 1 else ""
+        rows += _list_own_rows(run, prefix)
+        models = catalog.trained_models(run.name)
+        for model in models:
+            label = label_of(prefix, model.job if len(models) > 1 else "")
+            scores = [found for measured in index.find(model.weights).values() for found in measured]
+            rows += _list_other_rows(scores, label, {shown.name for shown in runs})
+    titles = title_measures(dict.fromkeys(measure for row in rows for measure in row.cells))
+    if not titles:
         return join()
-    benchmarks = sorted({name for model in models for name in benchmarks_of(model.results)})
-    columns = [_build_column(name, models) for name in benchmarks]
-    labels = [
-        label_of(run if len(runs) > 1 else "", name)
-        for run, run_models in by_run.items()
-        for name in label_models(run_models)
-    ]
+    columns = [_build_column(measure, title, rows) for measure, title in titles.items()]
+    labels = [row.label for row in rows]
     # Models are the rows, unless there are more benchmarks than models. Then the table is transposed.
-    head, *rows = zip(["model", *labels], *columns, strict=True)
-    if len(benchmarks) > len(models):
-        head, *rows = [("benchmark", *labels), *map(tuple, columns)]
+    head, *lines = zip(["model", *labels], *columns, strict=True)
+    if len(columns) > len(rows):
+        head, *lines = [("benchmark", *labels), *map(tuple, columns)]
     remark = "Each score shows its standard error and links to its items. The best score is bold."
-    return section("Scores", table(head, rows, "scores"), note(remark))
+    other_runs = sorted({name for row in rows for name in row.other_runs})
+    links = Html(", ".join(link(name, Query().address(run=name, view="scores")) for name in other_runs))
+    origin = note("Evaluated in other runs: ", links) if links else ""
+    return section("Scores", table(head, lines, "scores"), note(remark), origin)
 
 
-def _build_column(benchmark: str, models: Sequence[ScoredModel]) -> list[object]:
-    """Return the heading of a benchmark, and the cell of each model."""
-    entries = [model.entries.get(benchmark) for model in models]
-    scores = [main_score(entry) if entry else {} for entry in entries]
-    # A benchmark without a primary score is a text corpus, which is scored in bits per byte.
-    is_text = any(entry and primary_score(entry) is None for entry in entries)
-    values = [score["value"] for score in scores if score]
-    setups = {describe_setup(model.results, benchmark) for model in models if benchmark in model.entries}
-    # A best score is marked only among several models that were scored on the same items and prompts.
-    choose_best = min if is_text else max
-    best = choose_best(values) if len(values) > 1 and len(setups) == 1 else None
+def _list_own_rows(run: OpenRun, prefix: str) -> list[_ScoreRow]:
+    """Return a row for each result that a run holds. Its label begins with ``prefix``."""
+    models = find_scored_models(run)
+    rows = []
+    for model, name in zip(models, label_models(models), strict=True):
+        row = _ScoreRow(label=label_of(prefix, name))
+        for score in model.primary_scores:
+            row.cells[score.measure] = (score, model.address(score.measure.benchmark))
+        rows.append(row)
+    return rows
+
+
+def _list_other_rows(
+    scores: Sequence[FoundScore], label: str, shown_runs: Collection[str]
+) -> list[_ScoreRow]:
+    """Return the rows for a model's scores from runs that are not shown, with the final weights first.
+
+    Scores of the same weights share a row, unless it already has a score of their measure.
+    """
+    rows: list[_ScoreRow] = []
+    for found in sorted(scores, key=lambda found: (bool(found.mark), found.origin.stored.step or 0)):
+        if not found.score.is_primary or found.origin.run in shown_runs:
+            continue
+        measure = found.score.measure
+        row_label = label_of(label, found.mark) or "result"
+        row = next((row for row in rows if row.label == row_label and measure not in row.cells), None)
+        if row is None:
+            row = _ScoreRow(label=row_label)
+            rows.append(row)
+        row.cells[measure] = (found.score, found.address)
+        row.other_runs.add(found.origin.run)
+    return rows
+
+
+def _build_column(measure: BenchmarkMeasure, title: str, rows: Sequence[_ScoreRow]) -> list[object]:
+    """Return the heading of a measure, and the cell of each row."""
+    scores = [row.cells[measure][0] for row in rows if measure in row.cells]
+    best = find_best(scores)
+    in_percent = all(score.is_share for score in scores)
     heading = join(
-        benchmark,
-        note("bits per byte; lower is better")
-        if is_text
-        else _render_metric_note(next(filter(None, entries))),
-        _render_item_count(benchmark, models, "text" if is_text else "item"),
-        note("not comparable: items or prompts differ") if len(setups) > 1 else "",
+        title,
+        _render_metric_note(scores[0]),
+        note(counted(scores[0].num_items, "item")) if scores[0].num_items else "",
+        note("a numbered benchmark has other items or prompts") if title != measure.benchmark else "",
     )
-    cells: list[object] = []
-    for model, score in zip(models, scores, strict=True):
-        if not score:
+    cells: list[object] = [heading]
+    for row in rows:
+        if measure not in row.cells:
             cells.append("")
             continue
-        element = "b" if score["value"] == best else "span"
-        cells.append(link(tag(element, model.format_score(benchmark)), model.address(benchmark)))
-    return [heading, *cells]
+        score, address = row.cells[measure]
+        text = format_score({"value": score.value, "stderr": score.stderr}, in_percent=in_percent)
+        cells.append(link(tag("b" if score.value == best else "span", text), address))
+    return cells
 
 
-def _render_item_count(benchmark: str, models: Sequence[ScoredModel], unit: str) -> Html:
-    """Render the number of a benchmark's items, or one number for each model if they differ."""
-    counts = [
-        find_row(model.results, benchmark).num_items or 0 for model in models if benchmark in model.entries
-    ]
-    if len(set(counts)) > 1:
-        return note(", ".join(f"{count:,}" for count in counts), f" {unit}s")
-    return note(counted(counts[0], unit)) if counts[0] else join()
-
-
-def _render_metric_note(entry: Mapping[str, Any]) -> Html:
-    """Render the name of a benchmark's primary metric, and the score of random guessing if known."""
-    score = primary_score(entry)
-    name = next((name for name, metric in entry["metrics"].items() if metric is score), "mean of its tasks")
-    baseline = entry.get("random_baseline")
-    chance = f"; chance {format_value(baseline, in_percent=True)}" if baseline else ""
-    return note(name.replace("_", " "), chance)
+def _render_metric_note(score: MeasuredScore) -> Html:
+    """Render the name of a score's metric, its direction, and the score of random guessing if known."""
+    parts = [score.measure.metric.replace("_", " ")]
+    if score.is_lower_better:
+        parts.append("lower is better")
+    if score.random_baseline:
+        parts.append(f"chance {format_value(score.random_baseline, in_percent=True)}")
+    return note("; ".join(parts))

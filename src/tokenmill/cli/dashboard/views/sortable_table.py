@@ -33,6 +33,8 @@ class TableColumn(Generic[Row]):
     subtitles: Sequence[str] = ()
     group: str = ""
     """The shared heading above adjacent columns of the same group."""
+    num_characters: int = 0
+    """The length of the longest text in the column, or 0 if it is not known."""
     is_number: bool = False
     is_higher_better: bool = False
     """Whether the first click puts the highest value first."""
