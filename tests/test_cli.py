@@ -52,7 +52,8 @@ def test_status_logs_and_report_commands_describe_a_finished_run(world):
     # `run` completes both jobs, and writes their outputs and the HTML report.
     result = run()
     assert result.exit_code == 0, result.output
-    assert "split  complete" in result.stdout
+    assert "complete: 2 jobs" in result.stdout
+    assert "split  complete" in run("--details").stdout
     assert "count: complete 1/1" in result.stderr
     page = (world / "run ü" / "report.html").read_text()
     assert "Most frequent &lt;words&gt;" in page

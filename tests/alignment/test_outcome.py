@@ -486,3 +486,10 @@ def test_verdict_on_checker_reward_is_the_same_on_one_and_two_ranks(learned, tmp
         for each in (one, succeeded(two)[0][1])
     )
     assert first["verdict"] == second["verdict"]
+
+
+def test_verdict_says_that_rows_which_were_already_right_cannot_show_a_gain():
+    scores = {"accuracy": [0.5] * 20, PREFERENCE: [1] * 19 + [0]}
+    conclusion, advice = describe_outcome(evidence_of(scores, scores))
+    assert conclusion.startswith("No room for a gain: the held-out preference")
+    assert "harder rows" in advice

@@ -144,7 +144,7 @@ def test_validation_metrics_during_training_equal_tokenmill_evaluate_on_the_chec
         assert curves[step] == {name: scores[name] for name in curves[step]}
 
     # The output and the report show the scores, and the output suggests the evaluate command.
-    assert f"Scores at the validations of {recipe}" in output
+    assert f"Scores at the validations of {recipe}" in tokenmill("report run")
     assert ("SFT with LoRA" in output) == ("--lora" in flags)
     assert "tokenmill evaluate run --tasks" in output
     assert f"valid: {main}" in Path("run/report.html").read_text()

@@ -86,7 +86,7 @@ def test_pretraining_notebook_trains_on_texts_plots_the_loss_and_generates_text(
     [board] = [output["data"] for output in training if output["output_type"] == "display_data"]
     states = re.findall(r"(?m)^\w+ +(complete|running|waiting|planned) ", "".join(board["text/plain"]))
     assert states == ["complete"] * len(tokenmill.open_run(tmp_path / "runs/mine").jobs)
-    assert "report.html" in "".join(line for output in training for line in output.get("text", ()))
+    assert "tokenmill report" in "".join(line for output in training for line in output.get("text", ()))
 
     loss = ET.fromstring("".join(curve[-1]["data"]["image/svg+xml"])).find("{*}polyline")
     heights = [float(point.partition(",")[2]) for point in loss.get("points").split()]

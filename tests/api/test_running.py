@@ -89,7 +89,7 @@ def test_python_api_and_cli_plan_and_run_the_same_jobs(capsys):
     run = tokenmill.run("small.yaml", Path("run"), TEXTS, executor="local")
     shown = capsys.readouterr()
     assert "clean: complete" in shown.err
-    assert f"report: {run}/report.html" in shown.out
+    assert "see the whole report: tokenmill report " in shown.out
     assert Path("run/report.html").exists()
     assert run.state == command("status", "run")["state"] == "complete"
     assert command("run", *words)["jobs"][0]["folder"] == run.jobs["clean"].folder

@@ -93,3 +93,12 @@ def test_removed_option_is_reported_as_not_set_in_the_change_notice(tmp_path):
     old, url = recipe(plain=True), str(tmp_path)
     write_run(old, url, lay_out(old, url))
     assert "(plain was True, is not set)" in changed_jobs(recipe(), url)[0]
+
+
+def test_changed_option_is_called_by_its_flag_if_that_has_another_name(tmp_path):
+    old, new = (
+        Recipe(name="batch", inputs={}, jobs=(Job(name="score", entry="a.b", config={"select": select}),))
+        for select in ("all", "best")
+    )
+    write_run(old, str(tmp_path), lay_out(old, str(tmp_path)))
+    assert "(--keep was all, is best)" in changed_jobs(new, str(tmp_path), "batch")[0]

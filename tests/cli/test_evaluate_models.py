@@ -149,6 +149,9 @@ def test_generate_reports_truncated_answers_and_how_to_get_another_sample() -> N
     assert invoke(*asked, "--temperature=9", *first.stderr.split()[-2:]).stdout != first.stdout
     assert "[2 of 2 answers (no. 1, 2) truncated" in invoke(*asked, "the", "--json").stderr
     assert "[truncated" not in invoke(*asked, "--stop", greedy.stdout[0]).stderr
+    for model in ("plain", "chat"):
+        empty = invoke("generate", model, "the", "--max-new-tokens=3", "--stop", greedy.stdout[0])
+        assert ("add --chat" in empty.stderr) == (model == "chat")
 
 
 def test_hub_model_can_be_evaluated_offline_after_its_first_download(hub, monkeypatch) -> None:

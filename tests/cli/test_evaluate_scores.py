@@ -40,7 +40,7 @@ def test_multi_model_evaluation_shows_differences_and_confusions_under_the_given
     Path("pets.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
     # The terminal and the page show the differences and confusions. The CSV file has the differences.
-    printed = " ".join(invoke(*MODELS, *SCORE, "--output", "scores.csv").split())
+    printed = " ".join(invoke(*MODELS, *SCORE, "--output", "scores.csv", "--details").split())
     page = Path("scores/scores.html").read_text()
     for text in ("macro f1", "vs old", "+0.0 [-27.7, +27.7]", "old and new are tied", "Confusions"):
         assert text in printed

@@ -129,7 +129,7 @@ def test_export_does_not_warn_of_rounding_if_sample_answers_are_unchanged(made, 
 def test_export_recipe_warns_of_rounding_to_bfloat16(made, tmp_path):
     inputs = [f"inputs.model={made}/full:sft.checkpoint", f"inputs.tokenizer={made}/full:examples.tokenizer"]
     printed = run("export", tmp_path, *inputs, "jobs.export.config.dtype=bfloat16")
-    assert "Warnings of export Rounding to bfloat16" in printed
+    assert "warning: export: Rounding to bfloat16" in printed
     assert "--set jobs.export.config.dtype=float32" in printed
     assert (tmp_path / "latest/export/model/config.json").exists()
 

@@ -296,7 +296,7 @@ VARYING = [
 """Patterns of what differs between any two runs, with their replacements."""
 FILE_SYSTEM_ONLY = [
     (r"; [\d.,]+ \w+ free", ""),  # a bucket has no free space
-    (r"results: (RUN\S*)/latest/", r"results: \1/jobs/"),  # and no links
+    (r"results: (RUN\S*)/latest/\S*", r"results: \1/jobs/"),  # and no links
     (r"on disk now: .*\n", ""),  # measuring a bucket would list all its objects
 ]
 """Patterns of the intended differences, with the text that S3 gives."""

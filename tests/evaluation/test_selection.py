@@ -21,6 +21,7 @@ from tokenmill.evaluation.selection.config import SampleSelectionConfig
 from tokenmill.evaluation.selection.kept_rows import build_kept_row, choose_samples
 from tokenmill.inference.batch.samples import SampledAnswer, SampledRow
 from tokenmill.operations.report_sections.files import build_text_warnings
+from tokenmill.operations.report_sections.samples import build_sample_figures
 from tokenmill.tokens.chat.row_formats import PublishedRow, RowError
 
 ROWS = [{"id": "same", "question": "Pick a digit.", "answer": str(n), "score": "mine"} for n in (1, 2, 3, 77)]
@@ -199,3 +200,25 @@ def test_kept_row_has_its_reasoning_and_a_prompt_that_looks_like_a_conversation_
     assert source.content("completion") == [
         {"role": "assistant", "content": "4", "reasoning_content": "2 + 2"}
     ]
+
+
+@pytest.mark.parametrize(
+    ("options", "scores", "reason"),
+    [
+        ({"select": "best"}, [1, 0, 0], "cut_off"),
+        ({"select": "best"}, [0, 0, 0], "no_right_answer"),
+        ({"select": "best", "min_score": 1}, [1, 0, 0], "cut_off"),
+        ({"select": "pairs", "min_score": 0}, [1, 0, 0], "cut_off"),
+    ],
+)
+def test_prompt_is_left_out_as_cut_off_if_only_an_answer_that_was_cut_off_scores(options, scores, reason):
+    finished = [SampledAnswer(text=text, finish_reason="stop") for text in "bc"]
+    row = build_row(SampledAnswer(text="a", finish_reason="length"), *finished)
+    with pytest.raises(RowError, match=reason):
+        choose_samples(row, scores, SampleSelectionConfig(judge="exact", **options))
+
+
+def test_pairs_whose_rejected_answer_was_cut_off_are_counted_in_a_warning():
+    counters = {f"sample_scores/{name}": 2 for name in ("prompts", "samples", "rejected_cut_off")}
+    figures = build_sample_figures("score", {**counters, "judge/documents_out": 5})
+    assert "The rejected answer was cut off in 2 of 5 pairs" in str(figures)

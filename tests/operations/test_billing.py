@@ -122,8 +122,9 @@ def test_bill_includes_requeues_and_controller_jobs_split_by_account(lab: Lab) -
     }
     assert (found["core_hours"], found["gpu_hours"], found["cost"]) == (32, 8, 112)
     assert (found["is_final"], found["is_estimate"]) == (True, False)
+    assert ", 112.00 in cost\n" in CliRunner().invoke(app, ["status", str(lab.run)]).output
     for text in (
-        CliRunner().invoke(app, ["status", str(lab.run)]).output,
+        CliRunner().invoke(app, ["status", str(lab.run), "--details"]).output,
         Path(write_report(str(lab.run))).read_text(),
     ):
         assert "Account other: 10 billing-hours" in text

@@ -152,7 +152,11 @@ def test_status_report_and_prometheus_show_the_same_goodput_and_events(tmp_path)
     assert training["seconds"] == pytest.approx(PARTS | {"other": 5})
     assert value["events"]["counts"] == {"restart": 7}
     assert [event["text"][-1] for event in value["events"]["recent"]] == list("23456")
-    table = invoke("status", run)
+    brief = invoke("status", run)
+    assert "last checkpoint at step 150, " in brief
+    assert "Events: 7 restart" in brief
+    assert "restart in train" not in brief
+    table = invoke("status", run, "--details")
     assert "last checkpoint at step 150, " in table
     assert "goodput 57.1 % of 52 min 30 s" in table
     assert "restart in train: <script>[31m6" in table

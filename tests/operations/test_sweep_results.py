@@ -116,6 +116,9 @@ def test_diverged_sweep_member_is_listed_as_diverged_and_the_run_completes(sweep
     assert [row["loss"] for row in tokenmill.open_run(sweep.run).metrics("train-rate100")] == [5.0, 6.0]
     assert "Sweep of train" in (sweep.run / "report.html").read_text()
     assert invoke("status", sweep.run, "--quiet").output == "complete\n"
+    status = invoke("status", sweep.run).output.splitlines()
+    assert [line for line in status if line.startswith("other jobs: 8 complete")]
+    assert len(status) <= 30
     assert invoke("resume", sweep.run).exit_code == 0
     assert sweep.rows == expected
     with pytest.raises(InputError, match=r"run:train-rate1\.metrics"):

@@ -203,7 +203,7 @@ class Tasks:
         """Overfitting is named, and the best checkpoint comes well before the end."""
         write_csv(self._work / "few.csv", TRAIN[:30])
         settings = ["--set", "jobs.sft.config+={num_epochs: 30, keep_best: true}"]
-        said = self._run(*self._training_command("few.csv", "runs/few"), *settings)
+        said = self._run(*self._training_command("few.csv", "runs/few"), *settings, "--details")
         yield count_row("30 epochs on 30 rows: the verdict says overfitting", "verfitting:" in said)
         options = self._read_tuning("runs/few")["options"]
         share = options["best_step"] / options["num_steps"]

@@ -13,6 +13,7 @@ from tokenmill import storage
 from tokenmill.operations import results
 from tokenmill.operations.language_loss import language_loss_figures
 from tokenmill.operations.language_warnings import language_warnings
+from tokenmill.operations.report_sections.consent import SIGNALS, consent_figures, count_dropped
 from tokenmill.operations.report_sections.run_warnings import list_job_warnings
 from tokenmill.operations.sources import group_by_last_job, has_lost_most
 from tokenmill.operations.sweep import print_sweep
@@ -31,11 +32,15 @@ from tokenmill.run_folder.secrets.streams import filtered_streams
 _Figure = Mapping[str, Any]
 
 _MAX_TABLES = 2
+_MAX_FUNNEL_LINES = 10
+"""If jobs and reasons for dropping need more lines than this, only each job's main reason is shown."""
 _MAX_WARNINGS = 12
 _MAX_TEXT_CHARS = 180
 _BACKGROUND_TITLES = (
     "Training of ",
     "About the comparison",
+    "Duplicates side by side",
+    "Items and documents side by side",
     results.TASKS_TITLE,
     results.CONFUSIONS_TITLE,
 )
@@ -52,7 +57,12 @@ def print_summary(report: Mapping[str, Any]) -> None:
     figures = _choose_figures(report)
     tables = [figure for figure in figures if _is_table(figure)]
     num_free_tables = _MAX_TABLES - ("sweep" in report)
-    num_free_tables -= _print_documents(report, num_free_tables - len(tables))
+    # Scores and the tables of the last jobs take precedence over the counts of documents.
+    last_jobs = {job["name"] for job in report["jobs"] if job["is_last"]}
+    num_main_tables = sum(
+        table.get("job") in last_jobs or table["title"].startswith(results.SCORE_TITLES) for table in tables
+    )
+    num_free_tables -= _print_documents(report, num_free_tables - num_main_tables)
     shown, left_out = _split_tables(tables, num_free_tables)
 
     if not any(table["title"].startswith(results.SCORE_TITLES) for table in shown):
@@ -67,7 +77,7 @@ def print_summary(report: Mapping[str, Any]) -> None:
         elif figure["kind"] == "texts" and figure["title"] == results.GENERATED_TITLE:
             _print_first_text(figure)
 
-    lines = _list_notes(figures, report) + _list_unread_records(report["reading"])
+    lines = [*_count_tokens(report), *_list_notes(figures, report), *_list_unread_records(report["reading"])]
     if left_out:
         lines.append(f"also in the report: {'; '.join(dict.fromkeys(table['title'] for table in left_out))}")
     _print_paragraph(lines)
@@ -79,7 +89,13 @@ def _choose_figures(report: Mapping[str, Any]) -> list[_Figure]:
     left_out = _BACKGROUND_TITLES
     if any(row["dropped"] for row in report["funnel"]):
         left_out += _STATISTICS_TITLES
-    figures = [*results.results_of(report), results.build_token_table(report)]
+    opt_outs = [
+        figure
+        for job in report["jobs"]
+        if any(count_dropped(job["counters"], signal) for signal in SIGNALS)
+        for figure in consent_figures(job)
+    ]
+    figures = [*results.results_of(report), *opt_outs]
     return [
         figure for figure in figures if not is_warning(figure) and not figure["title"].startswith(left_out)
     ]
@@ -109,7 +125,8 @@ def _print_documents(report: Mapping[str, Any], num_free_tables: int) -> int:
     sources = [row for group in group_by_last_job(report.get("sources", ())).values() for row in group]
     has_funnel = bool(funnel) and num_free_tables > 0
     if has_funnel:
-        print_funnel(funnel, is_brief=True)
+        num_lines = sum(1 + len(row["dropped"]) for row in funnel)
+        print_funnel(funnel, with_content=False, is_brief=num_lines > _MAX_FUNNEL_LINES)
     else:
         _print_paragraph([_describe_kept(row) for row in funnel if row["dropped"]])
     has_sources = bool(sources) and (num_free_tables > 1 or any(map(has_lost_most, sources)))
@@ -126,17 +143,19 @@ def _describe_kept(row: Mapping[str, Any]) -> str:
 
 
 def _print_verdict(verdict: _Figure, report: Mapping[str, Any]) -> None:
-    """Print the first sentence of a fine-tuning job's verdict, and the doubts that must go with it."""
+    """Print the outcome of a fine-tuning job's verdict, and the doubts that must go with it."""
     conclusion, *sentences = (row[0] for row in verdict["rows"])
     [job] = [job for job in report["jobs"] if job["name"] == verdict["job"]]
     if tuning := _read_tuning(job):
+        doubts = {doubt["kind"]: doubt["text"] for doubt in tuning["doubts"]}
+        sentences = [
+            sentence
+            for sentence in sentences
+            if sentence in tuning["verdict"] or sentence.startswith(tuple(doubts.values()))
+        ]
         # The job that prepared the rows warns of near-copies. Repeat that only if it explains the outcome.
-        doubts = tuple(
-            doubt["text"]
-            for doubt in tuning["doubts"]
-            if doubt["kind"] != "near_copies" or tuning["outcome"] == "mixed"
-        )
-        sentences = [sentence for sentence in sentences if sentence.startswith(doubts)]
+        if tuning["outcome"] != "mixed":
+            sentences = [sentence for sentence in sentences if sentence != doubts.get("near_copies")]
     print_heading(verdict["title"])
     for sentence in (conclusion, *sentences):
         print(results.wrap(sentence))
@@ -157,6 +176,14 @@ def _print_first_text(figure: _Figure) -> None:
     for item in figure["items"][:1]:
         print_heading(results.GENERATED_HEADING)
         print(results.format_generated(item, _MAX_TEXT_CHARS))
+
+
+def _count_tokens(report: Mapping[str, Any]) -> list[str]:
+    """Return a line for each job that has written tokens, unless the run trains a model."""
+    counts_by_job: dict[str, list[str]] = {}
+    for job, split, count in results.build_token_table(report)["rows"]:
+        counts_by_job.setdefault(job, []).append(f"{count:,} {split}")
+    return [f"Tokens of the job {job}: {', '.join(counts)}" for job, counts in counts_by_job.items()]
 
 
 def _list_notes(figures: Sequence[_Figure], report: Mapping[str, Any]) -> list[str]:

@@ -151,6 +151,8 @@ def print_trainings(views: Sequence[JobView], *, is_brief: bool = False) -> None
         progress = f"{view.status.name}: {progress_label(training)}"
         if is_brief:
             print_wrapped(progress)
+            if training["num_unreadable"]:
+                print(f"  {goodput_label(training)}")
             continue
         print_heading(progress)
         print(f"  {goodput_label(training)}")
@@ -230,7 +232,7 @@ def print_funnel(
         num_other_drops = num_in - num_out - sum(count for _, count in main_reasons)
         if num_other_drops > 0:
             print(f"  {'':<{width}}  {-num_other_drops:>9,}  for other reasons; see the report")
-    if with_content and not is_brief:
+    if with_content:
         _print_content(list_content(funnel), width)
 
 

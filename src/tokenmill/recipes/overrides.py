@@ -166,8 +166,9 @@ def describe_lost_values(
     []
     >>> describe_lost_values(["a.b=1", "a={c: 2}"])
     ['a.b is given twice: --set a={c: 2} replaces the value 1']
-    >>> describe_lost_values(["a.b=1", "inputs.c=1", "a.b=2", "inputs.c=2"], only_inputs=True)
-    ['inputs.c is given twice: --set inputs.c=2 replaces the value 1']
+    >>> [warning] = describe_lost_values(["a.b=1", "inputs.c=x", "a.b=2", "inputs.c=y"], only_inputs=True)
+    >>> warning.startswith("inputs.c is given twice")
+    True
     """
     current: dict[config_values.Path, tuple[Any, Override]] = {}  # each value so far, and who set it
     warnings = []

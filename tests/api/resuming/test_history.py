@@ -66,7 +66,7 @@ def test_resume_from_step_keeps_old_checkpoints_and_rewinds_only_once(kind):
     assert list_states(history["other_branches"])[-2:] == [4, 6]
     [change] = history["changes"]
     assert (change["step"], change["old"], change["new"]) == (2, 0.01, 0.001)
-    assert "from step 3:" in tokenmill("status run")
+    assert "from step 3:" in tokenmill("status run --details")
     tokenmill("verify run")
 
 

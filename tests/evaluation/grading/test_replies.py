@@ -16,7 +16,7 @@ from tokenmill.evaluation.answer_records import GenerateFn, score_problems
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.evaluator import check_questions
 from tokenmill.evaluation.generation import local_generator
-from tokenmill.evaluation.grading.diagnosis import counts_of, warnings_of
+from tokenmill.evaluation.grading.diagnosis import counts_of, diagnose, warnings_of
 from tokenmill.evaluation.grading.programs import chat_program
 from tokenmill.evaluation.grading.replies import answer_of
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
@@ -338,3 +338,11 @@ def test_content_filter_error_on_the_follow_up_request_counts_as_a_refusal(serve
 @on_linux
 def test_chat_model_behind_an_api_passes_humaneval_with_a_correct_code_block(server: Server) -> None:
     assert evaluate(served(server, "chat", f"Sure:\n```python\n{FUNCTION}```"), HUMANEVAL)["score"] == 1
+
+
+def test_warning_and_count_of_truncated_answers_agree_although_one_of_them_is_right():
+    record = {"as_chat": False, "written": ["7"], "finish_reasons": ["length"]}
+    record |= {"unparsed": [False], "template_mismatch": [False]}
+    fields = diagnose([{**record, "scores": {"pass_at_1": score}} for score in (0, 0, 1)], {})
+    assert fields["num_truncated_answers"] == 3
+    assert fields["warnings"][0].startswith("3 of 3 answers were truncated")

@@ -1,10 +1,11 @@
 """A rank's error is stored before its cleanup, and its gang ends although no peer notices anything."""
 
 import threading
+import time
 import types
 
 import pytest
-from ledgers import launch
+from ledgers import attempt, launch
 
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.errors import JobError
@@ -69,6 +70,20 @@ def test_status_shows_the_first_cause_of_the_latest_gang_failure_until_it_expire
     assert job_status(folder).message == "attempt b failed on rank 1"
     monkeypatch.setattr(last_failure, "_SHOWN_SECONDS", -1)
     assert job_status(folder).message == ""
+
+
+@pytest.mark.parametrize(("retry_seconds", "is_shown"), [(10, True), (1000, False)])
+def test_status_shows_a_failure_until_a_retry_has_run_for_longer(tmp_path, retry_seconds, is_shown):
+    recipe = recipe_of("")
+    nodes = lay_out(recipe, str(tmp_path))
+    write_run(recipe, str(tmp_path), nodes)
+    folder = nodes["gang"].folder
+    launch(folder, "0" * 8)
+    now = time.time()
+    attempt(folder, 0, "00000000-s0r0", "forgiven", started=now - 100, ended=now)
+    last_failure.note_failure(folder.url, "00000000-s0r0", "on rank 1")
+    attempt(folder, 0, "00000000-s0r1", "stopped", started=now, ended=now + retry_seconds)
+    assert ("failed on rank 1" in job_status(folder).message) == is_shown
 
 
 @pytest.mark.parametrize("restarts", ["", "0", "3"])

@@ -134,17 +134,19 @@ def test_piped_plan_prints_the_tables_and_then_one_batch_script_per_job() -> Non
 
 
 @pytest.mark.not_quick
-def test_run_at_a_terminal_ends_by_listing_only_the_final_outputs() -> None:
+def test_run_ends_by_naming_only_the_final_output_unless_details_are_requested() -> None:
     write_recipe(["clean"], sharding={"mode": "whole"})
     recipe = json.loads(Path("data.yaml").read_text())
     recipe["jobs"]["again"] = recipe["jobs"]["clean"] | {"inputs": {"source": "clean.documents"}}
     Path("data.yaml").write_text(json.dumps(recipe))
-    whole = piped("run", *DATA, "--executor=local")
+    whole = piped("run", *DATA, "--executor=local", "--details")
     assert "clean/documents" in whole
     assert "core-hours\n" in whole
-    ending = "\n".join(at_terminal("run", *DATA, "--executor=local")).partition("complete: 2 jobs, ")[2]
-    assert "again/documents" in ending
-    assert "clean/documents" not in ending
+    command = ("run", *DATA, "--executor=local")
+    for text in ("\n".join(at_terminal(*command)), piped(*command)):
+        ending = text.partition("complete: 2 jobs, ")[2]
+        assert "again/documents" in ending
+        assert "clean/documents" not in ending
 
 
 @pytest.mark.not_quick

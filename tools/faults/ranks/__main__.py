@@ -69,7 +69,7 @@ def watch_fault(run: Path, fault: str, cluster: Cluster | None) -> list[Row]:
     pids = [record["pid"] for record in folder.attempts() if record["started"] < began]
 
     def is_named() -> bool:
-        output = try_cli("status", run, env=driver_environment(cluster) | {"COLUMNS": "500"})[1]
+        output = try_cli("status", run, "--details", env=driver_environment(cluster) | {"COLUMNS": "500"})[1]
         lines = [" ".join(line.split()) for line in output.splitlines() if CAUSES[fault] in line]
         if lines:
             print(f"{run.name}: {lines[0]}", flush=True)

@@ -1,0 +1,50 @@
+"""The summary at the end of a run; the report is that of a run of the quickstart."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tokenmill.operations.run_summary import print_summary
+from tokenmill.run_folder.reporting.telemetry import Report
+
+REPORT = json.loads((Path(__file__).parents[1] / "executors/golden/quickstart_report.json").read_text())
+
+
+@pytest.fixture
+def summarize(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "100")
+
+    def read_summary(*figures, **values):
+        jobs = [{"counters": {}, **job} for job in REPORT["jobs"]]
+        last = {**jobs[-1], "name": "last", "is_last": True, "figures": list(figures)}
+        print_summary({**REPORT, "jobs": [*jobs, last], **values})
+        return capsys.readouterr().out
+
+    return read_summary
+
+
+def test_summary_shows_two_tables_and_names_the_others(summarize):
+    text = summarize({"kind": "table", "title": "Places", "columns": ["a", "b"], "rows": [["first", 1]]})
+    assert "\nHeld-out text\n" in text
+    assert "\nMultiple choice\n" in text
+    assert "also in the report: Places\n" in text
+    assert "first" not in text
+
+
+def test_summary_counts_every_loss_although_other_results_fill_its_tables(summarize):
+    rows = {"kind": "bars", "title": "Rows", "rows": [["kept", 7], ["too_long", 3]]}
+    reading = {"name": "read", "broken": [["json", 9]], "skipped": [["type_warcinfo", 4], ["empty", 2]]}
+    text = summarize(rows, reading=[reading])
+    assert "filter kept 670 of 1,733 documents, and dropped 358 for c4_quality: curly_bracket" in text
+    assert "Rows of last: 7 kept, 3 too_long\n" in text
+    assert "Input records of read: 9 unreadable: json; 2 passed over: empty\n" in text
+
+
+def test_warning_of_several_jobs_is_printed_once(summarize):
+    recorded = Report()
+    recorded.warn("Data", "Add rows.")
+    job = {**REPORT["jobs"][0], "counters": {}, "figures": recorded.figures}
+    text = summarize(jobs=[{**job, "name": "a"}, {**job, "name": "b"}])
+    assert text.count("Add rows.") == 1
+    assert "warning: a, b: Add rows.\n" in text
