@@ -37,7 +37,12 @@ from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.temporary import temporary_folder
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.checkpointing.importing import import_model, publish_weights, write_checkpoint
+from tokenmill.training.checkpointing.importing import (
+    TEMPORARY_SHARD_BYTES,
+    import_model,
+    publish_weights,
+    write_checkpoint,
+)
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.pretrained_config import ModelImportConfig, files_of
 from tokenmill.training.checkpointing.saving import adopt_checkpoint
@@ -135,7 +140,7 @@ def write_merged(adapter: ResolvedModel, folder: str) -> ResolvedModel:
             model.url,
             merged.weights,
             merged.state,
-            ModelImportConfig.shard_bytes,
+            TEMPORARY_SHARD_BYTES,
             is_compact=True,
             carried_from=merged.base,
         )

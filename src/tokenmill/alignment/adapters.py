@@ -667,8 +667,9 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     merged = merge_adapter(source, tokenizer, task.inputs("adapter"), config, grown_folder, job=task.job.name)
     task.warn(*merged.warnings)
     folder = storage.join(task.progress_url, "result")
-    boxes = ((name.removeprefix("model."), Box.whole(value)) for name, value in merged.weights)
-    write_weights(boxes, folder, merged.state, alone(torch.device("cpu")), carried_from=merged.base)
+    boxes = ((name.removeprefix("model."), Box.whole(value)) for name, value in merged.list_templates())
+    everyone = alone(torch.device("cpu"))
+    write_weights(boxes, folder, merged.state, everyone, carried_from=merged.base, read=merged.read)
     adopt_checkpoint(task, folder, "checkpoint")
     write_tokenizer(task, merged.tokenizer)
     tensor_files.remove(grown_folder)
@@ -679,8 +680,6 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
 class MergedModel:
     """A model with an adapter merged into it."""
 
-    weights: Iterator[tuple[str, Tensor]]
-    """The merged tensors with their checkpoint names. Each is computed when the iterator reaches it."""
     state: State
     base: Checkpoint
     """The base model, whose carried tensors belong to the merged model too."""
@@ -692,6 +691,43 @@ class MergedModel:
     saved: Mapping[str, Tensor]
     """The tensors that replace those of the base."""
     warnings: Sequence[str]
+
+    @property
+    def weights(self) -> Iterator[tuple[str, Tensor]]:
+        """The merged tensors with their checkpoint names. Each is computed when the iterator reaches it."""
+        return ((key, self.read(key)) for key, _ in self.list_templates())
+
+    def list_templates(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the checkpoint name of each merged tensor, and a meta tensor of its shape and dtype."""
+        for name, value in self.saved.items():
+            yield f"model.{name}", value.to("meta")
+        for key in self.base.names:
+            name = key.removeprefix("model.")
+            if key.startswith("model.") and name not in self.saved:
+                yield key, torch.empty(self.base.shape(key), dtype=self._choose_dtype(name), device="meta")
+
+    def read(self, key: str) -> Tensor:
+        """Compute a merged tensor, given its checkpoint name."""
+        name = key.removeprefix("model.")
+        if name in self.saved:
+            return self.saved[name]
+        weight = self.base.read(self._find_stored_name(name))
+        self.base.limit_mapped_memory()
+        if name in self.rounded:
+            packed = pack(weight.flatten(0, -2), "nf4")
+            weight = unpacked(packed, dtype=self.rounded[name]).view(weight.shape)
+        if name in self.factors:
+            weight = add_product(weight.double(), *self.factors[name])
+        return weight.to(self._choose_dtype(name))
+
+    def _find_stored_name(self, name: str) -> str:
+        # QLoRA quantized the weights that the model was loaded with, which are not the master weights.
+        return f"model.{name}" if name in self.rounded else exact_name(self.base, f"model.{name}")
+
+    def _choose_dtype(self, name: str) -> torch.dtype:
+        stored_dtype = self.base.dtype(self._find_stored_name(name))
+        # bfloat16 would round a small change away.
+        return torch.promote_types(stored_dtype, torch.float32) if name in self.factors else stored_dtype
 
 
 def merge_adapter(
@@ -761,7 +797,6 @@ def merge_adapter(
         linear = _list_matrices(merged_config, has_experts=False)
         rounded = {name: plan.nf4_dtype for name in matrices if name in linear or is_quantized(name)}
     return MergedModel(
-        weights=_merged_weights(source, factors, rounded, saved),
         state=replace(source.state, model=model, extra=extra),
         base=source,
         tokenizer=chosen,
@@ -887,27 +922,3 @@ def _change_norm(source: Checkpoint, factors: Factors, saved: Mapping[str, Tenso
             before = resize_table(source.read(f"model.{name}").float(), len(value))
             total += float(torch.dist(value.float(), before)) ** 2
     return math.sqrt(total)
-
-
-def _merged_weights(
-    source: Checkpoint, factors: Factors, rounded: Mapping[str, torch.dtype], saved: Mapping[str, Tensor]
-) -> Iterator[tuple[str, Tensor]]:
-    """Yield the merged tensors one at a time, with their checkpoint names.
-
-    ``rounded`` lists the matrices that are first rounded to NF4, and ``saved`` holds the tensors that replace
-    the model's.
-    """
-    yield from ((f"model.{name}", value) for name, value in saved.items())
-    names = [key.removeprefix("model.") for key in source.names if key.startswith("model.")]
-    for name in [name for name in names if name not in saved]:
-        # QLoRA quantized the weights that the model was loaded with, which are not the master weights.
-        stored = source.read(f"model.{name}" if name in rounded else exact_name(source, f"model.{name}"))
-        weight = stored
-        if name in rounded:
-            weight = unpacked(pack(stored.flatten(0, -2), "nf4"), dtype=rounded[name]).view(stored.shape)
-        if name in factors:
-            weight = add_product(weight.double(), *factors[name])
-        # bfloat16 would round a small change away
-        dtype = torch.promote_types(stored.dtype, torch.float32) if name in factors else stored.dtype
-        source.limit_mapped_memory()
-        yield f"model.{name}", weight.to(dtype)

@@ -5,7 +5,7 @@ that one rank reads or writes.
 """
 
 import functools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -265,17 +265,19 @@ def write_weights(
     everyone: Group,
     tokenizer_files: Mapping[str, bytes] | None = None,
     carried_from: Checkpoint | None = None,
+    read: Callable[[str], Tensor] | None = None,
 ) -> None:
     """Write a checkpoint without optimizer state. All ranks must call this, and it waits for them.
 
-    The checkpoint also gets the carried tensors of ``carried_from``.
+    The checkpoint also gets the carried tensors of ``carried_from``. ``read`` returns the values of boxes
+    that are on the meta device, by their checkpoint names.
     """
     # The index is removed first and written last, so an interrupted write leaves no valid checkpoint.
     if everyone.rank == 0:
         storage.remove(storage.join(folder, INDEX_NAME))
     barrier(everyone)
     local_shards = [
-        tensor_files.write_shard(folder, number * everyone.size + everyone.rank, part)
+        tensor_files.write_shard(folder, number * everyone.size + everyone.rank, part, read)
         for number, part in enumerate(_files(boxes))
     ]
     shards = [shard for rank_shards in gather_objects(local_shards, everyone) for shard in rank_shards]
@@ -290,7 +292,7 @@ def _files(boxes: Iterable[tuple[str, Box]]) -> Iterator[dict[str, Box]]:
     file_boxes = {}
     num_bytes = 0
     for name, box in boxes:
-        file_boxes[f"model.{name}"] = replace(box, values=box.values.cpu())
+        file_boxes[f"model.{name}"] = box if box.values.is_meta else replace(box, values=box.values.cpu())
         num_bytes += box.values.nbytes
         if num_bytes >= MAX_FILE_BYTES:
             yield file_boxes

@@ -13,7 +13,6 @@ on a Unix socket, in a folder that only its owner can enter.
 """
 
 import contextlib
-import functools
 import json
 import math
 import shlex
@@ -35,14 +34,14 @@ from tokenmill.inference.vllm_config import CHECKED_VERSION, VllmConfig, check_m
 from tokenmill.models.carried import omits_unused
 from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.huggingface.carried_export import CarriedExport
-from tokenmill.models.huggingface.convert import hf_files
+from tokenmill.models.huggingface.convert import stream_hf_files
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.storage.temporary import temporary_folder
 
 _FILE_BYTES = 1_000_000_000
-"""Size of each exported weight file. The task holds a few copies of one file in memory."""
+"""Size of each exported weight file."""
 _MODEL_NAME = "policy"
 _MAX_SOCKET_FOLDER_BYTES = 50
 """Longest temporary folder path in which the sockets are created.
@@ -239,19 +238,22 @@ class VllmServer:
         """
         model_config = TransformerConfig(**without_mtp(source).state.model)
         check_model(model_config, seq_len=self.seq_len, num_gpus=self._num_gpus, job=self._task.job.name)
-        # The checkpoint stacks a matrix of all experts of a layer in one tensor, which the export asks for
-        # once per expert. The cache avoids reading it each time.
-        read = functools.lru_cache(maxsize=4)(lambda name: source.read(f"model.{name}"))
+
+        def read(name: str) -> torch.Tensor:
+            source.limit_mapped_memory()
+            return source.read(f"model.{name}")
+
         dtype = getattr(torch, source.state.extra["config"]["dtype"])
         seq_len = max(self.seq_len, source.state.context_len or 0)
         # The published class of a model that transformers runs cannot be loaded without its encoders.
         carried = CarriedExport(source) if omits_unused(source.state.model) else None
-        files = hf_files(
+        files = stream_hf_files(
             model_config, read, seq_len=seq_len, dtype=dtype, file_bytes=_FILE_BYTES, carried=carried
         )
-        for name, data in files:
-            storage.write_atomic(str(self._weights / name), data, durable=False)
-            source.close()  # otherwise the memory-mapped pages would count toward the task's memory
+        for name, parts in files:
+            with storage.OutputFile(str(self._weights / name), replaces=True) as file:
+                file.writelines(parts)
+        source.close()  # otherwise the memory-mapped pages would count toward the task's memory
         yield
         self._loaded_url = source.url
         # Delete the large files now, since a task that is killed later could not remove them.

@@ -25,7 +25,7 @@ started from. This module is independent of the model's architecture.
 import json
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, cast
@@ -36,6 +36,7 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, StorageError
+from tokenmill.models.checkpoint.safetensors_writer import DTYPE_CODES, stream_file
 from tokenmill.models.checkpoint.sources import SourceReader
 from tokenmill.models.lora_factors import add_product
 from tokenmill.run_folder.files.bases import find_base_folder
@@ -62,23 +63,7 @@ from tokenmill.storage.confinement import check_url
 
 Shape = tuple[int, ...]
 
-_CODES = {
-    "float64": "F64",
-    "float32": "F32",
-    "bfloat16": "BF16",
-    "float16": "F16",
-    "int64": "I64",
-    "uint8": "U8",
-    "int8": "I8",
-    "int16": "I16",
-    "int32": "I32",
-    "bool": "BOOL",
-    "float8_e4m3fn": "F8_E4M3",
-    "float8_e5m2": "F8_E5M2",
-    "float8_e8m0fnu": "F8_E8M0",
-}
-"""The safetensors code of each dtype."""
-_DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in _CODES if hasattr(torch, name)}
+_DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in DTYPE_CODES if hasattr(torch, name)}
 """The dtypes that carried tensors can have. Others have ``STORED_DTYPES``, or uint8 in optimizer state."""
 _FIRST_CARRIED_SHARD = 9_000_000
 """The number of the first file with copies of carried tensors, which is beyond the files of any rank."""
@@ -88,7 +73,7 @@ _MAX_MAPPED_BYTES = 64 << 20
 """Number of bytes to read before unmapping the files, whose pages count as resident memory until then."""
 _MAX_MERGED_VALUES = 2**22
 """A matrix is merged with its adapter in parts of about this many values, to bound the memory."""
-_NAMES = {code: name for name, code in _CODES.items()}
+_NAMES = {code: name for name, code in DTYPE_CODES.items()}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,10 +91,13 @@ class Box:
         return cls(values=values, offset=(0,) * values.dim(), global_shape=tuple(values.shape))
 
 
-def write_shard(folder_url: str, rank: int, boxes: Mapping[str, Box]) -> dict[str, Any]:
+def write_shard(
+    folder_url: str, rank: int, boxes: Mapping[str, Box], read: Callable[[str], Tensor] | None = None
+) -> dict[str, Any]:
     """Write the tensor pieces that one rank owns, tensor by tensor, without making a second copy.
 
-    A file that an earlier attempt left behind is replaced.
+    A file that an earlier attempt left behind is replaced. With ``read``, the boxes may be on the meta
+    device, and that function returns the values of each box by name when they are written.
 
     Returns:
         The shard's index entry, which rank 0 passes to ``write_index``.
@@ -118,12 +106,6 @@ def write_shard(folder_url: str, rank: int, boxes: Mapping[str, Box]) -> dict[st
         StorageError: the bytes could not be written.
     """
     name = f"shard-{rank:05d}.safetensors"
-    url = storage.join(folder_url, name)
-    with storage_errors(url, "write"):
-        storage.remove(url)
-    with storage.create(url) as file:
-        for part in _safetensors({key: box.values for key, box in boxes.items()}):
-            file.write(part)
     entries = {
         key: {
             "dtype": _dtype_name(box.values.dtype, key),
@@ -132,26 +114,14 @@ def write_shard(folder_url: str, rank: int, boxes: Mapping[str, Box]) -> dict[st
         }
         for key, box in boxes.items()
     }
+    keys = sorted(boxes, key=lambda key: (-boxes[key].values.itemsize, key))
+    tensors = {key: boxes[key].values for key in keys}
+    url = storage.join(folder_url, name)
+    with storage_errors(url, "write"):
+        storage.remove(url)
+    with storage.create(url) as file:
+        file.writelines(stream_file(tensors, read or tensors.__getitem__))
     return {"file": name, "sha256": file.sha256, "tensors": entries}
-
-
-def _safetensors(values: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
-    """Yield the bytes of a safetensors file, with the widest dtypes first to keep tensors aligned."""
-    names = sorted(values, key=lambda name: (-values[name].itemsize, name))
-    header: dict[str, Any] = {}
-    offset = 0
-    for name in names:
-        end = offset + values[name].nbytes
-        code = _CODES[_dtype_name(values[name].dtype, name)]
-        header[name] = {"dtype": code, "shape": list(values[name].shape), "data_offsets": [offset, end]}
-        offset = end
-    text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
-    text = text.ljust(-(-len(text) // 8) * 8)  # pad the header to a multiple of 8 bytes
-    yield len(text).to_bytes(8, "little") + text
-    for name in names:
-        if values[name].numel():
-            flat = values[name].detach().cpu().contiguous().flatten()
-            yield flat.view(torch.uint8).numpy().data
 
 
 def write_index(

@@ -1,7 +1,7 @@
 """Write a checkpoint's carried published tensors into a Hugging Face folder, and declare them in its config.
 
-``convert.hf_files`` takes a ``CarriedExport``. The tensors keep their names, dtypes and bits, with these
-exceptions:
+``convert.stream_hf_files`` takes a ``CarriedExport``. The tensors keep their names, dtypes and bits, with
+these exceptions:
 
 - Quantized tensors are dequantized, because the rest of the export is not quantized either.
 - An MTP block that is numbered after the decoder's blocks gets a new number if blocks were dropped.
@@ -60,6 +60,8 @@ class TensorSet:
     """Computes the tensors, and returns them by name."""
     mtp_name: str = ""
     """The name of the tensor if it belongs to an MTP block, and otherwise empty."""
+    template: tuple[str, Tensor] | None = None
+    """For a set of one tensor, its name and a meta tensor like it, if these are known before ``make``."""
 
 
 class PublishedWeights:

@@ -1,14 +1,15 @@
 """Import and export Hugging Face (HF) model folders, on the CPU.
 
 Training, alignment and inference load published models with ``HfModel``, and exports are written with
-``hf_files``. A family is the description of one HF ``model_type`` in ``family_table``. A model without a
-family is run by the transformers library instead.
+``stream_hf_files``. A family is the description of one HF ``model_type`` in ``family_table``. A model
+without a family is run by the transformers library instead.
 
 A tensor table (``families.tensor_table``) maps each HF tensor to tokenmill's parameters. Import splits and
 stacks the tensors by that table, and export concatenates the parameters. Both work one tensor at a time, so a
 model need not fit into memory twice.
 """
 
+import contextlib
 import functools
 import json
 import logging
@@ -17,14 +18,18 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import safetensors
-import safetensors.torch
 import torch
 from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.errors import FormatError
 from tokenmill.models.carried import Carried
+from tokenmill.models.checkpoint.safetensors_writer import (
+    FileParts,
+    TensorSpool,
+    sort_like_library,
+    stream_file,
+)
 from tokenmill.models.huggingface import tensor_names
 from tokenmill.models.huggingface.carried_export import CarriedExport, TensorSet
 from tokenmill.models.huggingface.dequantise import DequantisedWeights
@@ -79,6 +84,8 @@ _EMBEDDING = "embed_tokens.weight"
 _INV_FREQ = "rotary_emb.inv_freq"
 """Suffix of the RoPE frequencies in old files. They are ignored, since the config determines them."""
 _DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
+_NUM_EXPERT_STACKS = 3
+"""Number of tensors in which a block stacks the matrices of its experts: gate, up and down."""
 
 
 @dataclass(frozen=True)
@@ -443,6 +450,14 @@ def exact_names_of(config: TransformerConfig) -> set[str]:
 
 
 def hf_files(
+    config: TransformerConfig, read: Callable[[str], Tensor], **options: Any
+) -> Iterator[tuple[str, bytes]]:
+    """Yield the files of ``stream_hf_files``, each whole in memory. This suits only a small model."""
+    for name, parts in stream_hf_files(config, read, **options):
+        yield name, b"".join(parts)
+
+
+def stream_hf_files(
     config: TransformerConfig,
     read: Callable[[str], Tensor],
     *,
@@ -451,7 +466,7 @@ def hf_files(
     file_bytes: int = 5_000_000_000,
     packing: QuantisedFormat | None = None,
     carried: CarriedExport | None = None,
-) -> Iterator[tuple[str, bytes]]:
+) -> Iterator[tuple[str, FileParts]]:
     """Yield the files of a model's Hugging Face folder, with the index and the config last.
 
     Args:
@@ -465,7 +480,8 @@ def hf_files(
         carried: the published tensors that the model's checkpoint carries, if they are to be exported.
 
     Yields:
-        The name and the content of each file.
+        The name and the content of each file. The content is computed one tensor at a time, and must be
+        consumed before the next file is requested.
 
     Raises:
         FormatError: no family has this model's options, or the dtype is not supported.
@@ -482,7 +498,8 @@ def hf_files(
     if packing is not None:
         check_packable(config)
         content["quantization_config"] = dict(packing.options)
-    yield from code_files(config).items()
+    for name, data in code_files(config).items():
+        yield name, iter([data])
     tensor_sets = list(_list_tensor_sets(config, read, dtype, packing, carried.rename if carried else str))
     if carried is not None:
         content = carried.describe(content)
@@ -491,31 +508,51 @@ def hf_files(
     listed = [tensor_set for tensor_set in tensor_sets if not is_unlisted(tensor_set.mtp_name, family)]
     unlisted = [tensor_set for tensor_set in tensor_sets if is_unlisted(tensor_set.mtp_name, family)]
     yield from _weight_files(_file_groups(listed, dtype.itemsize, file_bytes), unlisted)
-    yield CONFIG_NAME, _dump(content)
+    yield CONFIG_NAME, iter([_dump(content)])
 
 
 def _weight_files(
     groups: Sequence[Sequence[TensorSet]], unlisted: Sequence[TensorSet]
-) -> Iterator[tuple[str, bytes]]:
+) -> Iterator[tuple[str, FileParts]]:
     """Yield a file for each group of tensors, one for the unlisted MTP tensors, and then the index."""
     weight_map: dict[str, str] = {}
     total_bytes = 0
     for number, group in enumerate(groups, start=1):
         file = ONE_FILE if len(groups) == 1 else f"model-{number:05d}-of-{len(groups):05d}.safetensors"
-        tensors = _make_tensors(group)
-        total_bytes += sum(value.nbytes for value in tensors.values())
-        weight_map |= dict.fromkeys(tensors, file)
-        yield file, safetensors.torch.save(tensors, metadata={"format": "pt"})
+        with _open_weight_file(group) as (templates, parts):
+            total_bytes += sum(template.nbytes for template in templates.values())
+            weight_map |= dict.fromkeys(templates, file)
+            yield file, parts
     if unlisted:
-        tensors = _make_tensors(unlisted)
-        yield MTP_FILE, safetensors.torch.save(tensors, metadata={"format": "pt"})
+        with _open_weight_file(unlisted) as (_, parts):
+            yield MTP_FILE, parts
     if len(groups) > 1 or unlisted:  # without an index, vLLM reads every safetensors file of the folder
         index = {"metadata": {"total_size": total_bytes}, "weight_map": dict(sorted(weight_map.items()))}
-        yield INDEX_NAME, _dump(index)
+        yield INDEX_NAME, iter([_dump(index)])
 
 
-def _make_tensors(tensor_sets: Iterable[TensorSet]) -> dict[str, Tensor]:
-    return {name: value for tensor_set in tensor_sets for name, value in tensor_set.make().items()}
+@contextlib.contextmanager
+def _open_weight_file(tensor_sets: Iterable[TensorSet]) -> Iterator[tuple[dict[str, Tensor], FileParts]]:
+    """Yield the templates of a file's tensors by name, and the file's content.
+
+    The file's header needs all dtypes and shapes. So sets without a template, such as quantized matrices, are
+    computed first, and wait in a temporary file.
+    """
+    templates: dict[str, Tensor] = {}
+    deferred: dict[str, TensorSet] = {}
+    with contextlib.closing(TensorSpool()) as spool:
+        for tensor_set in tensor_sets:
+            if tensor_set.template is None:
+                templates |= {name: spool.add(name, value) for name, value in tensor_set.make().items()}
+            else:
+                name, template = tensor_set.template
+                templates[name] = template
+                deferred[name] = tensor_set
+
+        def read(name: str) -> Tensor:
+            return deferred[name].make()[name] if name in deferred else spool.read(name)
+
+        yield templates, stream_file(sort_like_library(templates), read, {"format": "pt"})
 
 
 def fold_mup_factors(config: TransformerConfig, read: Callable[[str], Tensor]) -> Callable[[str], Tensor]:
@@ -527,18 +564,19 @@ def fold_mup_factors(config: TransformerConfig, read: Callable[[str], Tensor]) -
             expected="false with mup_base_hidden_size",
             got="true",
         )
+    return lambda name: apply_mup_factor(config, name, read(name))
+
+
+def apply_mup_factor(config: TransformerConfig, name: str, values: Tensor) -> Tensor:
+    """Multiply a parameter, or a part of it, by its muP factor."""
     scaled_query = "query" if config.qk_norm == "none" else "query_norm"  # a norm would cancel the factor
     factors = {
         r"^(mtp\.\d+\.)?norm\.(weight|bias)$": 1 / config.width_factor,
         r"\.router\.weight$": 1 / config.width_factor,
         rf"\.attention\.{scaled_query}\.(weight|bias)$": config.mup_score_factor,
     }
-
-    def scaled(name: str) -> Tensor:
-        factor = next((value for pattern, value in factors.items() if re.search(pattern, name)), 1.0)
-        return read(name) if factor == 1 else read(name) * factor
-
-    return scaled
+    factor = next((value for pattern, value in factors.items() if re.search(pattern, name)), 1.0)
+    return values if factor == 1 else values * factor
 
 
 def _list_tensor_sets(
@@ -562,24 +600,24 @@ def _list_tensor_sets(
             yield TensorSet(exported.count_values(names), convert)
         return
 
-    def make(name: str, parts: tuple[TensorPart, ...]) -> Mapping[str, Tensor]:
-        value = join_parameters(parts, read)
-        if packing is not None and is_packed(name, value.shape):
-            return packing.pack(name, value)
-        needs_float32 = any(part.name in float32_names for part in parts)
-        return {name: value.to(torch.float32 if needs_float32 else dtype).contiguous()}
-
     shapes = shapes_of(config)
+    # Each expert's matrix is a slice of a stack, which would otherwise be read once for every expert.
+    read_stack = functools.lru_cache(maxsize=_NUM_EXPERT_STACKS)(read)
 
-    def make_mtp(name: str, parts: tuple[TensorPart, ...]) -> Mapping[str, Tensor]:
-        # An MTP block may repeat the embedding, and safetensors refuses tensors that share their memory.
-        return {name: value.clone() for name, value in make(name, parts).items()}
+    def describe(name: str, parts: tuple[TensorPart, ...], mtp_name: str = "") -> TensorSet:
+        shape = _stored_shape(parts, [_part_shape(part, shapes) for part in parts])
+        join = functools.partial(join_parameters, parts, read if parts[0].expert is None else read_stack)
+        num_values = _num_values(parts, shapes)
+        if packing is not None and is_packed(name, shape):
+            return TensorSet(num_values, lambda: packing.pack(name, join()), mtp_name)
+        stored_dtype = torch.float32 if any(part.name in float32_names for part in parts) else dtype
+        template = torch.empty(shape, dtype=stored_dtype, device="meta")
+        return TensorSet(num_values, lambda: {name: join().to(stored_dtype)}, mtp_name, (name, template))
 
     for name, parts in tensor_table(config).items():
-        yield TensorSet(_num_values(parts, shapes), functools.partial(make, rename(name), parts))
+        yield describe(rename(name), parts)
     for name, parts in export_table(config, FAMILIES[family_of(config)]).items():
-        make_tensor = functools.partial(make_mtp, rename(name), parts)
-        yield TensorSet(_num_values(parts, shapes), make_tensor, mtp_name=name)
+        yield describe(rename(name), parts, mtp_name=name)
 
 
 def _file_groups(tensor_sets: Iterable[TensorSet], itemsize: int, limit: int) -> list[list[TensorSet]]:

@@ -1,6 +1,6 @@
 """Pack weights into the quantised formats of a Hugging Face export.
 
-``convert.hf_files`` takes one of these formats. ``dequantise`` and other libraries can read the result.
+``convert.stream_hf_files`` takes one of these formats. ``dequantise`` and other libraries read the result.
 
 ``Nf4`` is the format of bitsandbytes (arXiv:2305.14314, sections 3 and 3.2), with blocks of 64 values whose
 scales are quantised too. ``Gptq`` is version 1 of AutoGPTQ's format, which packs integers and zero points

@@ -223,11 +223,7 @@ class ExportedTensors:
             template = self._like[self._paths[name]]
             dtype = dtype_of(name) if template.is_floating_point() else template.dtype
             tensors[self._paths[name]] = self._read(name).to(dtype).reshape(template.shape)
-        # Parts of one tensor share its memory, which safetensors refuses.
-        return {
-            name: value.clone(memory_format=torch.contiguous_format)
-            for name, value in self._revert(tensors).items()
-        }
+        return self._revert(tensors)
 
 
 def describe_export(config: TransformerConfig, dtype: str) -> dict[str, Any]:

@@ -6,11 +6,11 @@ compares its rounding error with the size of that change, and warns if the error
 """
 
 import copy
-import itertools
 import json
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from types import EllipsisType
 from typing import Any
 
 import torch
@@ -21,6 +21,7 @@ from tokenmill.config.values import plain
 from tokenmill.errors import IdentityError
 from tokenmill.models.carried import Carried, list_optional_parts
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.safetensors_writer import FileParts
 from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.checkpoint.views import CheckpointView
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
@@ -29,11 +30,12 @@ from tokenmill.models.huggingface.carried_export import CarriedExport
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
     HfModel,
+    apply_mup_factor,
     exact_names_of,
     fold_mup_factors,
-    hf_files,
     join_parameters,
     shapes_of,
+    stream_hf_files,
 )
 from tokenmill.models.huggingface.families import tensor_table, write_config
 from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
@@ -91,6 +93,10 @@ from tokenmill.training.checkpointing.processor import (
 
 _UNKNOWN_SEQ_LEN = 2048
 """Context length that is exported if the checkpoint does not record one."""
+_PART_VALUES = 1 << 21
+"""A tensor is read in parts of about this many values, which bounds the memory of temporary copies."""
+_TABLES = ("embed.weight", "head.weight")
+"""The largest tensors of a dense model. An export changes nothing in them but their dtype."""
 
 
 def export_input(config: ModelExportConfig, task: Task) -> None:
@@ -145,7 +151,6 @@ def export_model(
     opened = _with_context(config, _select_parts(config, opened))
     sizes = TransformerConfig(**opened.state.model)
     seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
-    read = _weight_reader(opened, sizes.num_parameters, meter)
 
     # Run the checks first, so that a refused export writes no files.
     check_format(config, option)
@@ -159,13 +164,16 @@ def export_model(
     dtype = _choose_lossless_dtype(opened, sizes) if config.dtype == "auto" else config.dtype
     prompt = _choose_prompt(config, opened, tokenizer)
     carried = CarriedExport(opened)
+    is_16_bit_folder = config.format == "folder" and dtype in ("bfloat16", "float16")
+    read = _weight_reader(opened, meter, table_dtype=getattr(torch, dtype) if is_16_bit_folder else None)
     if config.format != "folder":
         gguf = GgufExport(opened, tokenizer, storage.join(folder, gguf_name), seq_len)
         exported = _export_gguf(config, gguf, read, dtype, prompt.defaults, _prompt_for_card(config, opened))
     else:
         names = []
-        for name, data in _build_folder(config, opened, tokenizer, read, dtype, prompt.defaults, carried):
-            storage.write_atomic(storage.join(folder, name), data)
+        for name, parts in _build_folder(config, opened, tokenizer, read, dtype, prompt.defaults, carried):
+            with storage.OutputFile(storage.join(folder, name), replaces=True) as file:
+                file.writelines(parts)
             names.append(name)
         exported = ExportedModel(names=tuple(names), dtype=dtype)
     if meter is not None:
@@ -264,13 +272,13 @@ def _build_folder(
     dtype: str,
     defaults: PromptDefaults,
     carried: CarriedExport,
-) -> Iterator[tuple[str, bytes]]:
+) -> Iterator[tuple[str, FileParts]]:
     """Yield the name and the content of each file of a Hugging Face folder."""
     sizes = TransformerConfig(**opened.state.model)
     seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
     packing = _choose_packing(dtype, opened, sizes)
     torch_dtype = torch.bfloat16 if packing else getattr(torch, dtype)
-    model_files = hf_files(
+    model_files = stream_hf_files(
         sizes,
         read,
         seq_len=seq_len,
@@ -291,23 +299,56 @@ def _build_folder(
         extra_files |= build_processor_files(tokenizer, defaults)
     if NEW_TOKENS_KEY in opened.state.extra:
         extra_files[UNTRAINED_TOKENS_NAME] = storage.dump_json(opened.state.extra[NEW_TOKENS_KEY], indent=2)
-    for name, data in itertools.chain(extra_files.items(), model_files):
-        yield name, _with_token_ids(data, tokenizer) if name == CONFIG_NAME else data
+    for name, data in extra_files.items():
+        yield name, iter([data])
+    for name, parts in model_files:
+        yield name, iter([_with_token_ids(b"".join(parts), tokenizer)]) if name == CONFIG_NAME else parts
 
 
-def _weight_reader(opened: Checkpoint, total: int, meter: ProgressMeter | None) -> Callable[[str], Tensor]:
-    """Return a function that reads a parameter, preferring its master weights, and reports progress."""
+def _weight_reader(
+    opened: Checkpoint, meter: ProgressMeter | None, *, table_dtype: torch.dtype | None
+) -> Callable[[str], Tensor]:
+    """Return a function that reads a parameter, preferring its master weights, and reports progress.
+
+    With ``table_dtype``, the embedding and the output layer are converted to that dtype while they are read.
+    """
+    sizes = TransformerConfig(**opened.state.model)
+    total = sizes.num_parameters
+    table_names = set(_TABLES) - exact_names_of(sizes)
     sizes_read: dict[str, int] = {}
 
     def read(name: str) -> Tensor:
         if meter is not None and sizes_read:
             num_read = sum(sizes_read.values())
             meter.update(f"{num_read:,} of {total:,} parameters exported", num_read, total)
-        weight = opened.read(exact_name(opened, f"model.{name}"))
+        stored_name = exact_name(opened, f"model.{name}")
+        if name in table_names:
+            weight = torch.empty(opened.shape(stored_name), dtype=table_dtype or opened.dtype(stored_name))
+            for rows, part in _read_in_parts(opened, stored_name):
+                weight[rows] = part
+        else:
+            weight = opened.read(stored_name)
+            opened.limit_mapped_memory()
         sizes_read[name] = weight.numel()
         return weight
 
     return read
+
+
+def _read_in_parts(opened: Checkpoint, name: str) -> Iterator[tuple[slice | EllipsisType, Tensor]]:
+    """Yield consecutive rows of a checkpoint's tensor, each part with its index in the tensor."""
+    shape = opened.shape(name)
+    if math.prod(shape) <= _PART_VALUES:
+        opened.limit_mapped_memory()
+        yield ..., opened.read(name)
+        return
+    num_rows, *row_shape = shape
+    rows_per_part = max(1, _PART_VALUES // math.prod(row_shape))
+    for first in range(0, num_rows, rows_per_part):
+        end = min(first + rows_per_part, num_rows)
+        offset = (first, *[0] * len(row_shape))
+        opened.limit_mapped_memory()
+        yield slice(first, end), opened.read(name, offset=offset, shape=(end - first, *row_shape))
 
 
 def _choose_lossless_dtype(opened: Checkpoint, sizes: TransformerConfig) -> str:
@@ -318,9 +359,9 @@ def _choose_lossless_dtype(opened: Checkpoint, sizes: TransformerConfig) -> str:
     for name in sorted(shapes_of(sizes).keys() - exact_names_of(sizes)):
         stored_name = exact_name(opened, f"model.{name}")
         if stored_name in opened.names and opened.dtype(stored_name) not in (torch.bfloat16, torch.int64):
-            weight = opened.read(stored_name)
-            if not torch.equal(weight, weight.bfloat16().to(weight.dtype)):
-                return "float32"
+            for _, part in _read_in_parts(opened, stored_name):
+                if not torch.equal(part, part.bfloat16().to(part.dtype)):
+                    return "float32"
     return "bfloat16"
 
 
@@ -342,13 +383,12 @@ def _with_rounding(exported: ExportedModel, opened: Checkpoint, folder: str, opt
         if is_gguf
         else HfModel(folder, implementation, is_carrying=True)
     )
-    read_original = fold_mup_factors(
-        TransformerConfig(**opened.state.model), lambda name: opened.read(f"model.{name}")
-    )
+    sizes = TransformerConfig(**opened.state.model)
     distances = (
-        float(torch.dist(value.float(), read_original(name).float()))
+        float(torch.dist(value[rows].float(), apply_mup_factor(sizes, name, part).float()))
         for name, value in written.tensors()
         if f"model.{name}" in opened.names
+        for rows, part in _read_in_parts(opened, f"model.{name}")
     )
     exported = replace(exported, rounding_share=math.hypot(*distances) / tuning_change)
 

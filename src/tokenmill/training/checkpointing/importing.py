@@ -52,6 +52,9 @@ from tokenmill.training.checkpointing.pretrained_config import (
 )
 from tokenmill.training.checkpointing.processor import keeps_encoders, pack_small_files
 
+TEMPORARY_SHARD_BYTES = 32 << 20
+"""Bytes of weights per file of a temporary checkpoint. The weights of a file are held in memory together."""
+
 _External = HfModel | GgufModel
 
 
@@ -88,7 +91,8 @@ def import_model(
     """
     model, tokenizer = _open_pieces(pieces, tokenizer, implementation)
     sources = SourceFiles(folder, has_digests=False) if is_temporary else None
-    importer = _Importer(model, ModelImportConfig(), sources, is_compact=is_temporary)
+    config = ModelImportConfig(shard_bytes=TEMPORARY_SHARD_BYTES) if is_temporary else ModelImportConfig()
+    importer = _Importer(model, config, sources, is_compact=is_temporary)
     written = importer.write(folder, tokenizer)
     if _is_multimodal(model) and tokenizer is not None:
         tokenizer = pack_small_files(tokenizer, model.folder_url)
