@@ -22,7 +22,7 @@ from tokenmill.api.placement import (
 )
 from tokenmill.api.run_secrets import with_secrets
 from tokenmill.api.saved_command import describe_command
-from tokenmill.api.tuning.threads import choose_threads
+from tokenmill.api.threads import choose_threads
 from tokenmill.backends.slurm.scripts.request import part_flags
 from tokenmill.cli import app
 from tokenmill.cli.resources import ResourceOptions, with_resources

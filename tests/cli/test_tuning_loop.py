@@ -17,8 +17,9 @@ from typer.testing import CliRunner
 from tokenmill import recipes
 from tokenmill.alignment.preparing.templates import PLAIN_TEMPLATE
 from tokenmill.api.saved_command import describe_command
+from tokenmill.api.threads import choose_threads, with_threads
 from tokenmill.api.trained_rows import describe_trained_tasks
-from tokenmill.api.tuning.threads import choose_threads, count_free_cores, with_threads
+from tokenmill.base.environment import count_free_cores
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.models.checkpoint import tensor_files

@@ -157,7 +157,7 @@ class ExampleModel(ParallelModel):
         if self.chunks:
             yield
             return
-        self.chunks = [self._build(chunk, self._pipeline.boundary.dtype, 0) for chunk in self._parts]
+        self.chunks = self._build_chunks(self._parts, self._pipeline.boundary.dtype, 0)
         yield
         self.offload()
 

@@ -22,7 +22,6 @@ from tokenmill.alignment.first_step import open_checks
 from tokenmill.alignment.lora import with_default_layers
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.new_tokens import check_new_rows
-from tokenmill.alignment.onednn import suits_onednn, use_onednn
 from tokenmill.alignment.planning.fit import Fit, choose, fit_long_rows, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup
 from tokenmill.alignment.preparing.lengths import RowLengths
@@ -33,6 +32,7 @@ from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.models.carried import count_mtp_layers
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.continued import describe_new_mtp
+from tokenmill.models.cpu_threads import count_job_threads
 from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.rounded_buffers import TRAINING_REMEDY, check_stored_buffers
@@ -55,8 +55,6 @@ from tokenmill.training.planning.out_of_memory import MemoryChoice, guarding_mem
 from tokenmill.training.torch_setup import allow_varying_sizes
 
 T = TypeVar("T")
-_MIN_THREADED_BYTES = 20_000_000
-"""The matmuls of a smaller model are too small to gain from threads."""
 
 
 @dataclass(frozen=True)
@@ -168,9 +166,6 @@ class Session:
         model.cache_tokens = self.fit.setup.cache_tokens if self.fit else 0
         model.is_capacity_planned |= self.has_cpu_plan
         model.checks = self.checks
-        dtype = choose_dtype(options.dtype, self.world.device)
-        if role.learns and suits_onednn(model.config.hidden_size, self.world.device, dtype):
-            use_onednn(model.chunks)
         return model
 
     def _with_layers(self, role: Role, source: tensor_files.Checkpoint) -> Role:
@@ -252,8 +247,9 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     log_device(task.log, device, dtype, plain=options.plain)
     resolved: dict[str, Any] = {"dtype": dtype_name(dtype)}
     tokenizer = load_dated_tokenizer(task, is_lazy=True)
+    num_threads = count_job_threads(task, options.num_threads, device.type, trains=True)
     with (
-        compute_settings(device, num_threads=_choose_threads(options, task, device.type), products="exact"),
+        compute_settings(device, num_threads=num_threads, products="exact"),
         job_scope(plain=options.plain, triton=options.triton),
         report_isolations(task),
         connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
@@ -302,17 +298,6 @@ def load_dated_tokenizer(task: Task, *, is_lazy: bool = False) -> Tokenizer:
     tokenizer = load_tokenizer(task.inputs("tokenizer"), is_lazy=is_lazy)
     date = read_origin(task.inputs("examples")).get("template_date") if asks_for_date(tokenizer) else None
     return with_run_date(tokenizer, task, datetime.datetime.fromisoformat(date) if date else None)
-
-
-def _choose_threads(options: ModelOptions, task: Task, device_type: str) -> int:
-    """Return the threads per rank: ``num_threads``, or by default the job's threads on a CPU."""
-    threads = task.job.resources.threads
-    if not threads or options.num_threads > 1 or device_type != "cpu":
-        return options.num_threads
-    if sum(piece.num_bytes for piece in task.inputs("checkpoint")) < _MIN_THREADED_BYTES:
-        return 1
-    task.log.info("%d threads per rank", threads)
-    return threads
 
 
 def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> tuple[Fit, MemoryChoice]:

@@ -22,7 +22,8 @@ These modules are shared by the functions and the commands::
     run_notices                 the warnings and estimates that are printed before a run
     resuming                    the checkpoint from which a changed training job continues
     preparing                   checks of packages and trackers, and downloads, before the first task
-    tuning                      the first check of a fine-tuning job's rows, and its CPU threads
+    threads                     the CPU threads of the jobs that run a model
+    tuning                      the first check of a fine-tuning job's rows
     evaluation_options          the options of an evaluation
     evaluation_run              the run that scores models
     evaluation_models           the names of an evaluation's models, and their inputs

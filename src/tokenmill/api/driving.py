@@ -79,8 +79,8 @@ from tokenmill.api.saved_command import (
     read_moved_command,
     save_command,
 )
+from tokenmill.api.threads import choose_threads, describe_excess_threads, with_threads
 from tokenmill.api.tuning.converted import has_converted_chat_model
-from tokenmill.api.tuning.threads import choose_threads, count_free_cores, describe_excess_threads
 from tokenmill.api.used_weights import print_commits
 from tokenmill.backends.controllers import (
     check_kind,
@@ -93,6 +93,7 @@ from tokenmill.backends.queues import list_waiting_launchers
 from tokenmill.backends.stopping import interruptible
 from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.base import environment
+from tokenmill.base.environment import count_free_cores
 from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import ConfigError, JobError, StorageError, TokenmillError
 from tokenmill.executors import task_process
@@ -220,6 +221,8 @@ class RecipeRun:
     """Whether the dry run is the first step of the smoke test of a script or a map."""
     keeps_code: bool = False
     """On SLURM, whether to continue with the snapshot of the code that the run already has."""
+    shares_cores: bool = False
+    """For a recipe without a file, whether its jobs that run a model get a share of the cores as threads."""
     retry_failed: bool = False
     """Whether to take the quarantined shards out of quarantine and try them again."""
     shows_results: bool = True
@@ -511,18 +514,21 @@ def _print_changes(run: RecipeRun) -> list[str]:
 def _with_cpu_threads(
     recipe: Recipe, run: RecipeRun, executor: Executor, placement: PlacementOptions
 ) -> Recipe:
-    """Return the recipe with the number of CPU threads chosen for fine-tuning on this machine."""
+    """Return the recipe with the number of CPU threads chosen for the jobs that run a model."""
     command = None
     if run.file:
         command = run.command or describe_command(run.file, run.overrides)
     elif run.is_recorded:
         with contextlib.suppress(ConfigError):
             command = read_command(run.run_dir)
-    if command is None:  # a repeated run keeps the threads of its original
+    if command is None and not run.shares_cores:  # a repeated run keeps the threads of its original
         return recipe
     runs_on_this_machine = executor.name in ("local", "processes")
     num_cores = count_free_cores(placement.workers) if runs_on_this_machine else 0
-    recipe = choose_threads(recipe, run.run_dir, command, num_cores)
+    if command is None:
+        recipe = with_threads(recipe, run.run_dir, num_cores)
+    else:
+        recipe = choose_threads(recipe, run.run_dir, command, num_cores)
     for line in describe_excess_threads(recipe, run.run_dir, num_cores):
         print(f"warning: {line}", file=sys.stderr)
     return recipe

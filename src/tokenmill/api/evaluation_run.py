@@ -23,6 +23,7 @@ from tokenmill.api.options import (
 )
 from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.api.stored_answer_options import check_without_models, name_answers
+from tokenmill.api.threads import sets_threads
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import print_origin
 from tokenmill.config.values import Place, plain, unknown
@@ -83,7 +84,13 @@ def score_models(
         if not options.endpoint:
             models = _resolve_models(places, output, is_dry_run=options.dry_run)
         loaded = _load_recipe(places, models, section, options, run_dir)
-    run = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
+    run = RecipeRun(
+        recipe=loaded,
+        run_dir=run_dir,
+        shares_cores=not sets_threads(options.overrides),
+        retry_failed=True,
+        shows_results=False,
+    )
     start_run(run, RunMode.from_options(options), placement, telling, output)
     evaluation = Evaluation(run_dir=run_dir)
     if not options.dry_run:

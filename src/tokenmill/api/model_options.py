@@ -15,7 +15,7 @@ import typer
 
 from tokenmill.api.options import AllowModulesOption, Output
 from tokenmill.api.used_weights import print_origin
-from tokenmill.base import system
+from tokenmill.base.environment import count_free_cores
 from tokenmill.base.jit.activity import COMPILING, on_activity, report_activity
 from tokenmill.base.jit.compiling import on_first_compile
 from tokenmill.config.allowed_code import allow_imports
@@ -35,10 +35,6 @@ if TYPE_CHECKING:  # --help works without the extras, so functions import what n
     from tokenmill.inference.resolving import ResolvedModel
     from tokenmill.inference.speculative.throttle import Clock
     from tokenmill.parallel.collectives import World
-
-
-SMALL_MODEL = 20_000_000
-"""A model with fewer parameters runs on one CPU thread, since more would mostly wait for each other."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,7 +117,8 @@ class ModelLoadOptions:
         int,
         typer.Option(
             "--threads",
-            help="Use this many CPU threads per process. The default is all cores, or one for a small model.",
+            help="Use this many CPU threads per process. The default is all cores up to OMP_NUM_THREADS, "
+            "or one for a small model.",
         ),
     ] = 0
     draft: Annotated[
@@ -300,9 +297,11 @@ class ModelLoadOptions:
 
         from tokenmill.inference.loading import load_resolved
         from tokenmill.inference.quick_start import StartOptions
+        from tokenmill.models.cpu_threads import count_threads
 
         allow_imports(self.allow_modules or ())
-        torch.set_num_threads(self.threads or max(system.count_cores() // self.tp, 1))
+        num_cores = max(count_free_cores() // self.tp, 1)
+        torch.set_num_threads(self.threads or num_cores)
         start = StartOptions(is_quick=True, keeps_bfloat16=keeps_bfloat16)
         if source.is_adapter:
             from tokenmill.alignment.adapter_models import load_adapter
@@ -310,8 +309,8 @@ class ModelLoadOptions:
             loaded = load_adapter(source, config, world)
         else:
             loaded = load_resolved(source, config, world=world, start=start)
-        if not self.threads and loaded.engine.model.config.num_parameters < SMALL_MODEL:
-            torch.set_num_threads(1)
+        if not self.threads:
+            torch.set_num_threads(count_threads(num_cores, loaded.engine.model.config, trains=False))
         return loaded
 
 

@@ -10,13 +10,16 @@ import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 
-from tokenmill.base.system import LOOPBACK_INTERFACE, read_physical_bytes
+from tokenmill.base import system
 
 NETWORK_INTERFACE = "TOKENMILL_NETWORK_INTERFACE"
 """Variable that names the interface over which the ranks of a gang connect."""
 SITE_BINDS_CORES = "TOKENMILL_SITE_BINDS_CORES"
 """Variable that is set if the site decides on which cores ranks run, so that they do not bind themselves."""
-LOOPBACK_SOCKETS = {"GLOO_SOCKET_IFNAME": LOOPBACK_INTERFACE, "NCCL_SOCKET_IFNAME": f"={LOOPBACK_INTERFACE}"}
+LOOPBACK_SOCKETS = {
+    "GLOO_SOCKET_IFNAME": system.LOOPBACK_INTERFACE,
+    "NCCL_SOCKET_IFNAME": f"={system.LOOPBACK_INTERFACE}",
+}
 """Variables that keep the ports of gloo and NCCL off the network, for ranks that share a node."""
 ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
 """The variables from which torch reads the options of its GPU allocator."""
@@ -39,12 +42,23 @@ def user_variable(name: str) -> str:
     return "" if variable(name) == _defaults.get(name) else variable(name)
 
 
+def count_free_cores(workers: int = 0) -> int:
+    """Return the number of this machine's cores that models may run on.
+
+    The limits are the process's affinity, a container's quota, ``OMP_NUM_THREADS``, and ``workers`` unless it
+    is 0.
+    """
+    limit = variable("OMP_NUM_THREADS").partition(",")[0].strip()
+    limits = [system.count_cores(), system.read_core_quota(), workers, int(limit) if limit.isdigit() else 0]
+    return min(filter(None, limits))
+
+
 def read_allocated_bytes() -> int:
     """Return the bytes of memory that SLURM has allocated on this node, or else the node's total."""
     megabytes = int(variable("SLURM_MEM_PER_NODE") or 0)
     if not megabytes:
         megabytes = int(variable("SLURM_MEM_PER_CPU") or 0) * int(variable("SLURM_CPUS_ON_NODE") or 0)
-    return megabytes * 2**20 or read_physical_bytes()
+    return megabytes * 2**20 or system.read_physical_bytes()
 
 
 @contextlib.contextmanager

@@ -50,7 +50,11 @@ class EngineConfig:
     seq_len: int = 0
     """Context length. Longer contexts are truncated on the left. 0 means the length used in training."""
     num_threads: int = 1
-    """Number of CPU threads. It can change the last bits of floating-point sums."""
+    """Number of CPU threads. It can change the last bits of floating-point sums.
+
+    If it is not set explicitly, a job on the local machine uses its share of the cores (see
+    ``resources.threads``).
+    """
     tp: int = 1
     """Number of tensor parallel ranks, which split the heads, channels and vocabulary.
 
@@ -98,6 +102,10 @@ class GenerateConfig:
     """Sampling options."""
     engine: EngineConfig = field(default_factory=EngineConfig)
     """Engine options."""
+
+    def count_items(self) -> int:
+        """Return the number of prompts, which the job's shards divide among them."""
+        return len(self.prompts)
 
     def __post_init__(self) -> None:
         self.sampling.check()

@@ -47,7 +47,7 @@ def write(config: GenerateConfig, task: Task) -> None:
     _check_lengths(prompts, engine.seq_len, config.max_new_tokens, task)
     task.log.info("%d prompts, %d continuations each", len(prompts), config.num_samples)
     # 3. Generate. The results are keyed by the prompt's position in this shard.
-    with threads(config.engine.num_threads):
+    with threads(options.num_threads):
         limits = StoppingCriteria(
             # A recipe's default may exceed the context that its user has chosen; the warning above says so.
             max_new_tokens=min(config.max_new_tokens, engine.seq_len - 1),

@@ -46,12 +46,14 @@ from tokenmill.kernels.cpu.panel_products import INT6, has_panel_kernels
 from tokenmill.kernels.jit import set_triton
 from tokenmill.kernels.packed_products import KINDS
 from tokenmill.models.checkpoint.tensor_files import Checkpoint, open_pieces
+from tokenmill.models.cpu_threads import count_job_threads
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel import devices
 from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.onednn import choose_matmuls
 from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -109,6 +111,7 @@ class Engine:
         if config.weights:
             quantise_layers(self.model, config.weights)
         self.stage = Stage(self.model)
+        choose_matmuls(self.model, model.config.hidden_size, self.stage.device, DTYPES[config.dtype])
         self.first_step = EngineCheck(is_wanted=config.check_first_step)
         self._is_recurrent = model.config.recurrent is not None
         self._switch_len = model.config.switch_len
@@ -534,7 +537,8 @@ def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
         config = replace(config, device=str(choose_task_device(config.device, task)))
     config = resolve_engine(config, task.local_rank)
     devices.log_device(task.log, torch.device(config.device), DTYPES[config.dtype], plain=config.plain)
-    return config
+    num_threads = count_job_threads(task, config.num_threads, torch.device(config.device).type, trains=False)
+    return replace(config, num_threads=num_threads)
 
 
 def _sum_scores(

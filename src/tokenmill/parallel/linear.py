@@ -70,6 +70,9 @@ def remove_sink(weight: Tensor) -> None:
 class Matmuls(Protocol):
     """The forward, input-gradient and weight-gradient matmuls of linear layers that share an input."""
 
+    def suits(self, inputs: Tensor) -> bool:
+        """Return whether a layer should use these matmuls for the inputs [..., K], instead of torch's."""
+
     def outputs(self, rows: Tensor, weights: Sequence[Tensor]) -> list[Tensor]:
         """Return X Wᵀ for each weight."""
 
@@ -82,6 +85,10 @@ class Matmuls(Protocol):
 
 class OwnMatmuls:
     """``Matmuls`` in the dtype of the tensors."""
+
+    def suits(self, inputs: Tensor) -> bool:
+        """Return True, since these are torch's matmuls."""
+        return True
 
     def outputs(self, rows: Tensor, weights: Sequence[Tensor]) -> list[Tensor]:
         """Return X Wᵀ for each weight."""

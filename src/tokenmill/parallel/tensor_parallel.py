@@ -88,21 +88,26 @@ class _Linear(nn.Module):
     """A linear layer that holds one rank's piece of its weight matrix.
 
     Attributes:
-        matmuls: custom matmuls for training, for example in FP8. None uses torch's own.
+        matmuls: custom matmuls, for example in FP8 or with oneDNN. None uses torch's own.
     """
 
     weight: nn.Parameter
     matmuls: Matmuls | None = None
 
+    def find_matmuls(self, inputs: Tensor) -> Matmuls | None:
+        """Return the custom matmuls if they apply to these inputs. A compiled layer never uses them."""
+        if torch.compiler.is_compiling() or self.matmuls is None:
+            return None
+        return self.matmuls if self.matmuls.suits(inputs) else None
+
     def _multiply(self, inputs: Tensor, bias: Tensor | None) -> Tensor:
-        is_eager_training = torch.is_grad_enabled() and not torch.compiler.is_compiling()
-        if not is_eager_training:
-            return functional.linear(inputs, self.weight, bias)
         # Our own autograd function is used for custom matmuls, and to write the gradient of a layer without a
         # bias straight into its bucket.
-        if self.matmuls is None and (bias is not None or not sink_of(self.weight)):
+        matmuls = self.find_matmuls(inputs)
+        is_eager_training = torch.is_grad_enabled() and not torch.compiler.is_compiling()
+        if matmuls is None and not (is_eager_training and bias is None and sink_of(self.weight)):
             return functional.linear(inputs, self.weight, bias)
-        outputs = linear(inputs, self.weight, self.matmuls or OwnMatmuls())
+        outputs = linear(inputs, self.weight, matmuls or OwnMatmuls())
         return outputs if bias is None else outputs + bias
 
 
@@ -155,8 +160,7 @@ def columns(
         return tuple(layer(inputs) for layer in layers)
     entering = entering if entering and entering.tp.size > 1 else None  # a single rank has nothing to sum
     weights = (layer.weight for layer in layers)
-    custom_matmuls = layers[0].matmuls if torch.is_grad_enabled() else None
-    matmuls = custom_matmuls or OwnMatmuls()
+    matmuls = layers[0].find_matmuls(inputs) or OwnMatmuls()
     results: tuple[Tensor, ...] = _Columns.apply(inputs, entering, matmuls, *weights)  # type: ignore[no-untyped-call]  # torch's
     return results
 

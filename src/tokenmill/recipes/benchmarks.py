@@ -35,7 +35,13 @@ from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import REPLY, REWARD, make_whole_files
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
-from tokenmill.evaluation.tasks.own_files import TaskKinds, check_task_files, list_pieces, sort_task_files
+from tokenmill.evaluation.tasks.own_files import (
+    MAX_COUNTED_TEXTS,
+    TaskKinds,
+    check_task_files,
+    list_pieces,
+    sort_task_files,
+)
 from tokenmill.evaluation.tasks.suites import SUITES, Suite
 from tokenmill.evaluation.tasks.texts import PERPLEXITY
 from tokenmill.recipes import stored_answer_jobs
@@ -441,6 +447,9 @@ class Benchmarking:
                 },
                 "resources": self._limit_tasks(self._resources(name)),
             }
+            num_items = self._count_items()
+            if 0 < num_items < job["sharding"]["count"] and not self._options.shards:
+                job["workload"] = {"num_items": num_items}
         else:  # one task keeps a server busy, and needs no GPU
             endpoint = {"api": self._choose_api(name), **model.endpoint}
             job = {
@@ -584,11 +593,18 @@ class Benchmarking:
         # Without counted items and without a limit, useful_shards is 0, and the maximum is used.
         return self._options.shards or min(math.ceil(useful_shards) or MAX_SHARDS, MAX_SHARDS)
 
-    def _limit_tasks(self, resources: dict[str, Any]) -> dict[str, Any]:
-        """Return a scoring job's resources, with fewer tasks than shards if its documents are few.
+    def _count_items(self) -> int:
+        """Return the number of items that the shards of a job with few documents divide, or else 0.
 
-        The number of shards cannot shrink instead, since it is part of the identity of existing jobs.
+        Questions and documents are each dealt out from the first shard on, so the larger number counts.
         """
+        kinds = self._task_kinds
+        if kinds.has_benchmarks or not 0 < kinds.num_texts < MAX_COUNTED_TEXTS:
+            return 0
+        return max(kinds.num_texts, kinds.num_choices + kinds.num_problems)
+
+    def _limit_tasks(self, resources: dict[str, Any]) -> dict[str, Any]:
+        """Return a scoring job's resources, with fewer tasks than shards if its documents are short."""
         kinds = self._task_kinds
         is_chosen = self._options.shards or self._options.resources.get("tasks")
         if is_chosen or kinds.has_benchmarks or not kinds.has_texts:

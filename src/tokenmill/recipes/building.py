@@ -24,7 +24,7 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.kinds import RESIZABLE_ROLES
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, check_port, declare_kind, ports_of
 from tokenmill.run_folder.jobs.sizes import leave_open
-from tokenmill.run_folder.jobs.workload import workload_of
+from tokenmill.run_folder.jobs.workload import Workload, workload_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -180,6 +180,10 @@ def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
     # Mark the shard and resource sizes that the recipe does not set, so that they are chosen later.
     written_keys = {*(written.get("sharding") or ()), *(written.get("resources") or ())}
     job = leave_open(job, job.workload or workload_of(function, built), written_keys)
+    # Some configs list the items that the shards divide among them, such as prompts.
+    num_items = built.count_items() if job.kind.is_built_in and hasattr(built, "count_items") else 0
+    if job.sharding.mode == "count" and 0 < num_items < job.sharding.count:
+        job = replace(job, workload=replace(job.workload or Workload(), num_items=num_items))
     # Tensor and expert parallel groups communicate at every layer, so each group should share a node.
     groups = getattr(getattr(built, "parallel", None), "node_groups", ())
     if groups and job.layout == "gang" and "node_groups" not in written_keys:

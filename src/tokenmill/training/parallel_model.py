@@ -38,6 +38,7 @@ from tokenmill.parallel.context_parallel import Kernels, local_positions, ring_a
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.linear import remove_sink
+from tokenmill.parallel.onednn import choose_matmuls
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.pipeline_parallel import (
     Boundary,
@@ -133,7 +134,7 @@ class ParallelModel:
         self._sharding = parallel.sharding_on(world.mesh)
         shard_size = self.layout.data.size if self._sharding == "none" else parallel.shard_size(world.mesh)
         self._groups = ShardGroups.of(world, self.layout, shard_size)
-        self.chunks = [self._build(chunk, dtype, seed) for chunk in chunks]
+        self.chunks = self._build_chunks(chunks, dtype, seed)
         self._microbatch_size = microbatch_size
         self._seq_len = seq_len
 
@@ -157,6 +158,15 @@ class ParallelModel:
             self._build_buckets(chunk, weights)
             for chunk, weights in zip(self.chunks, self._list_weights(), strict=True)
         ]
+
+    def _build_chunks(
+        self, chunks: Sequence[Chunk], dtype: torch.dtype, seed: int | None
+    ) -> list[Transformer]:
+        """Build this rank's chunks, with the matmuls that are fastest on its device."""
+        models = [self._build(chunk, dtype, seed) for chunk in chunks]
+        for model in models:
+            choose_matmuls(model, self.config.hidden_size, self.device, dtype)
+        return models
 
     def _build(self, chunk: Chunk, dtype: torch.dtype, seed: int | None) -> Transformer:
         """Build one chunk on the meta device, then allocate or shard its parameters and initialise them."""

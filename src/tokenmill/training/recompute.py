@@ -22,6 +22,7 @@ from tokenmill.base.internals import has_internal
 from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.models.attention import BlockWrapper, ForwardContext
 from tokenmill.models.experts import Experts, uncounted
+from tokenmill.parallel.onednn import is_onednn_faster
 from tokenmill.training.parallel_config import Recompute
 
 _Context = contextlib.AbstractContextManager[Any]
@@ -173,5 +174,11 @@ def _second_pass(block: _Part, inner: _Context) -> Iterator[None]:
 
 @functools.cache
 def _saved_ops(names: tuple[str, ...]) -> list[Any]:
-    """Return the aten operations with these names, leaving out any that this torch version lacks."""
-    return [getattr(torch.ops.aten, name).default for name in names if has_internal(f"torch.ops.aten.{name}")]
+    """Return the aten operations with these names, leaving out any that this torch version lacks.
+
+    Where linear layers use oneDNN, its operation counts as ``mm``.
+    """
+    ops = [getattr(torch.ops.aten, name).default for name in names if has_internal(f"torch.ops.aten.{name}")]
+    if "mm" in names and is_onednn_faster():
+        ops.append(torch.ops.mkldnn._linear_pointwise.default)
+    return ops

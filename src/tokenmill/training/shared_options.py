@@ -41,7 +41,7 @@ class ComputeOptions:
     num_threads: int = execution(1)
     """CPU threads per rank. The last bits of floating-point sums depend on this number.
 
-    If it is not set explicitly, a fine-tuning job on the local machine uses its share of the cores (see
+    If it is not set explicitly, a job on the local machine uses its share of the cores (see
     ``resources.threads``).
     """
     seed: int = fixed(0)

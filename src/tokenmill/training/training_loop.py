@@ -28,8 +28,10 @@ from tokenmill.config.values import plain as to_plain_data
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import recording_errors
 from tokenmill.kernels.checking.fast_paths import job_scope
+from tokenmill.models.cpu_threads import count_job_threads
 from tokenmill.operations.curves.logged_steps import keeping_diverged_steps
 from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.parallel.devices import threads
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.run_folder.files.checkpoint_index import list_steps, step_folder
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
@@ -102,7 +104,8 @@ def train(
         if data is None:
             footers = gather_footers(remote_shards, world.everyone)
             data = open_data(config, task, functools.partial(open_pieces, footers=footers))
-        with contextlib.closing(data.loader):
+        num_threads = count_job_threads(task, config.num_threads, device.type, trains=True, model=data.model)
+        with contextlib.closing(data.loader), threads(num_threads):
             # Resolve the options set to auto so that the model fits the GPUs. If it runs out of memory all
             # the same, `guarding_memory` makes the next attempt choose smaller values.
             config, memory_choice = choose_options(config, task, world, data.identity(config))

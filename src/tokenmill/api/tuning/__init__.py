@@ -1,5 +1,5 @@
 """Steps that ``run`` and ``plan`` take before and after a fine-tuning job.
 
-``row_checks`` checks the job's rows early, ``threads`` chooses its number of CPU threads, and ``converted``
-recognizes a chat model that a merge has produced.
+``row_checks`` checks the job's rows early, and ``converted`` recognizes a chat model that a merge has
+produced.
 """

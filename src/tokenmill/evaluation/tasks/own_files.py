@@ -11,6 +11,7 @@ name in the definition's folder.
 """
 
 import glob
+import itertools
 import logging
 import re
 import shlex
@@ -22,7 +23,7 @@ from tokenmill import storage
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.reading import ReaderConfig
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.answers import check_judge
 from tokenmill.evaluation.grading.sandbox import Sandbox
@@ -34,7 +35,13 @@ from tokenmill.evaluation.tasks.definitions import read_definition
 from tokenmill.evaluation.tasks.items import PREPARED, REPLY, REWARD, Item, Problem, list_whole_files
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig, Suite
-from tokenmill.evaluation.tasks.texts import PERPLEXITY, ROW_FORMAT, holds_documents
+from tokenmill.evaluation.tasks.texts import (
+    PERPLEXITY,
+    ROW_FORMAT,
+    holds_documents,
+    name_text_tasks,
+    read_texts,
+)
 from tokenmill.evaluation.tasks.trained_columns import (
     Columns,
     find_fallback_columns,
@@ -54,6 +61,8 @@ _DOCUMENT_COLUMNS = re.compile(
 """Matches the columns that describe a document. Any other column next to ``text`` may hold answers."""
 _MAX_COUNTED = 2048
 """Maximum number of prepared items per file that are read before any job starts. Such files can be large."""
+MAX_COUNTED_TEXTS = 8
+"""Maximum number of documents that are read before any job starts."""
 _SPLITS = ("", r"\.test", r"\.\d{1,5}", r"\.validation", r"\.dev")
 """Patterns of the split suffixes after a task's name, in order of preference.
 
@@ -173,6 +182,8 @@ class TaskKinds:
     """Whether any file belongs neither to a benchmark nor to a definition. Prepared items count too."""
     has_texts: bool = False
     """Whether any documents are scored by perplexity."""
+    num_texts: int = 0
+    """Number of those documents, up to ``MAX_COUNTED_TEXTS``. It is 0 if they cannot be read."""
     takes_judge: bool = False
     """Whether any task would use the judge that the user chose."""
     with_choices: list[str] = field(default_factory=list)
@@ -221,7 +232,7 @@ def check_task_files(
     )
     _refuse_missing_shots(files, manager, option)
     # Read each of the user's files, and note which kinds of tasks and which judges occur.
-    kinds = TaskKinds(has_texts=bool(files.texts))
+    kinds = TaskKinds(has_texts=bool(files.texts), num_texts=_count_texts(files.texts, config))
     builtin_names = [name for name in files.items if name in BENCHMARKS]
     judges: set[str] = set()
     task_urls: dict[str, str] = {}
@@ -411,6 +422,17 @@ def refuse_harness_files(definitions: Sequence[Piece]) -> None:
                 where=piece.url,
                 fix=f"tokenmill evaluate MODEL --tasks {shlex.quote(piece.url)}",
             )
+
+
+def _count_texts(paths: Sequence[str], config: EvaluateConfig) -> int:
+    """Count the documents that get a perplexity, up to a limit. Return 0 if they cannot be read."""
+    pieces = list_pieces(paths)
+    options = config.conversations or ConversationsConfig()
+    texts = read_texts(pieces, name_text_tasks(pieces), options, config.max_items, lambda _: None)
+    try:
+        return sum(1 for _ in itertools.islice(texts, MAX_COUNTED_TEXTS))
+    except (InputError, MissingExtraError):  # the job reports the error, and its machine may have the extra
+        return 0
 
 
 def list_pieces(paths: Sequence[str]) -> list[Piece]:

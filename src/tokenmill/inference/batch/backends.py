@@ -71,9 +71,10 @@ def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
     _check(config, task)
     uses_chats = config.as_chat or config.format == "openai"
     if config.endpoint is None:
+        options = task_engine(config.engine, task)
         with (
-            threads(config.engine.num_threads),
-            _KEPT.ranks(task, task_engine(config.engine, task)) as ranks,
+            threads(options.num_threads),
+            _KEPT.ranks(task, options) as ranks,
             ranks.batcher(max_rows=config.max_rows) as batcher,
         ):
             check = functools.partial(_check_running, task)

@@ -110,14 +110,15 @@ def run(config: GptqConfig, task: Task) -> None:
         InputError: there are too few tokens.
         TaskStopped: a stop was requested. Finished blocks are saved.
     """
-    world = lone_world(task_engine(replace(config.engine, dtype="float32"), task))
+    engine = task_engine(replace(config.engine, dtype="float32"), task)
+    world = lone_world(engine)
     source = without_mtp(tensor_files.open_pieces(task.inputs("checkpoint")))
     with torch.device("meta"):
         model = Transformer(TransformerConfig(**source.state.model))
     config = _fit_to_model(config, model)
     sha256 = source.state.extra.get("tokenizer_sha256", "")
     shards = open_shards([piece.url for piece in task.inputs("tokens")], tokenizer_sha256=sha256)
-    with threads(config.engine.num_threads), torch.inference_mode():
+    with threads(engine.num_threads), torch.inference_mode():
         _Quantiser(config, task, source, model, world).run(_sequences(shards, config))
 
 

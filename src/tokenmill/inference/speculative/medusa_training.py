@@ -103,7 +103,7 @@ def run(config: MedusaConfig, task: Task) -> None:
     engine.first_step.task = task
     engine.check_first_step()
     training = _Training(config, task, engine, _Sequences(shards, config))
-    with threads(config.engine.num_threads):
+    with threads(options.num_threads):
         training.run()
 
 

@@ -98,6 +98,10 @@ def _multiply(left: Quantized, right: Quantized, dtype: torch.dtype) -> Tensor:
 class Fp8Matmuls:
     """FP8 implementation of the ``Matmuls`` of ``parallel.linear``. Results have the inputs' dtype."""
 
+    def suits(self, inputs: Tensor) -> bool:
+        """Return whether gradients are being computed, since only training uses FP8."""
+        return torch.is_grad_enabled()
+
     def outputs(self, rows: Tensor, weights: Sequence[Tensor]) -> list[Tensor]:
         """Return the output X Wᵀ for each of the weights, quantizing the input X only once."""
         quantized_rows = _quantize(rows, E4M3)

@@ -29,6 +29,7 @@ from tokenmill.operations.simulation.usage import USEFUL, SlotUsage
 from tokenmill.run_folder.graph import Node, lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.plan import make_plan
+from tokenmill.run_folder.jobs.sizes import expected_shards
 from tokenmill.run_folder.ledger import input_files
 
 Bytes = npt.NDArray[np.float64]
@@ -320,7 +321,7 @@ def count_shards(recipe: Recipe, scenario: Scenario, known_bytes: Mapping[str, B
         if job.layout == "gang" or job.sharding.mode == "whole":
             shard_counts[job.name] = 1
         elif job.sharding.mode == "count" and job.sharding.count:
-            shard_counts[job.name] = job.sharding.count
+            shard_counts[job.name] = expected_shards(job, 0)
         elif configured or job.name in known_bytes:
             shard_counts[job.name] = configured or len(known_bytes[job.name])
         else:

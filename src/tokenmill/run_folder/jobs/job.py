@@ -168,7 +168,7 @@ class Resources:
     gpu_check_seconds: float = added(30.0)
     """Timeout in seconds for each NVML call in a gang's GPU health check. 0 turns the NVML calls off."""
     threads: int = added(0)
-    """CPU threads per rank of a fine-tuning job whose ``num_threads`` is 1.
+    """CPU threads per rank of a job that runs a model, and whose ``num_threads`` is 1.
 
     With 0, a rank uses its share of the cores in a local run, and one thread on a cluster.
     """
@@ -411,7 +411,7 @@ class Job:
         for key in (*rare_resources, "max_nodes", "task_multiple"):
             if getattr(self.resources, key) == getattr(Resources, key):
                 del values["resources"][key]
-        for key in ("scratch_per_byte", "other_inputs"):
+        for key in ("scratch_per_byte", "other_inputs", "num_items"):
             if self.workload and not values["workload"][key]:
                 del values["workload"][key]
         return values

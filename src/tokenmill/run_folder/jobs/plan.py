@@ -103,7 +103,7 @@ def _parts(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[dict[str
     input_bytes = {name: sum(file.num_bytes for file in files) for name, files in inputs.items()}
     if sharding.mode == "count":
         job = with_other_inputs(job, input_bytes)
-        return [{}] * (sharding.count or expected_shards(job, input_bytes.get(measured_input(job), 0)))
+        return [{}] * expected_shards(job, input_bytes.get(measured_input(job), 0))
     if sharding.mode == "whole":
         return [{}] * expected_shards(job, input_bytes.get(measured_input(job), 0))
     if job.layout == "gang" or not (cuttable_inputs or sharding.over):

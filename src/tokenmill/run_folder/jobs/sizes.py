@@ -100,7 +100,9 @@ def target_bytes(job: Job, total_bytes: float) -> int:
 def expected_shards(job: Job, total_bytes: float) -> int:
     """Return the number of shards for ``total_bytes`` of input, assuming that files can be cut anywhere."""
     if job.sharding.mode == "count" and job.sharding.count:
-        return job.sharding.count
+        # The count is part of the job's identity and so stays as it is, but empty shards are not planned.
+        num_items = job.workload.num_items if job.workload and not job.sharding.each else 0
+        return min(job.sharding.count, num_items or job.sharding.count)
     if job.layout == "gang":
         return 1
     if job.sharding.mode == "whole":

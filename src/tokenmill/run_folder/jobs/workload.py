@@ -72,11 +72,16 @@ class Workload:
     """Bytes of temporary files in ``TMPDIR`` per byte of a shard."""
     other_inputs: Mapping[str, InputCost] = added_mapping()
     """Cost of each input besides ``over`` that adds to the work of a job in mode count or whole."""
+    num_items: int = added(0)
+    """Number of items that a job in mode count divides among its shards. It gets no more shards than items.
+
+    0 means that the number is unknown.
+    """
 
     def __post_init__(self) -> None:
         check_range(self, "max_shard_bytes", "max_shards", at_least=1)
         check_range(self, "seconds_per_gb", "max_read_bytes", "memory_bytes", "memory_per_byte", at_least=0)
-        check_range(self, "scratch_per_byte", at_least=0)
+        check_range(self, "scratch_per_byte", "num_items", at_least=0)
         recorded: Mapping[str, Any] = self.other_inputs  # stored records have dicts here
         costs = {
             name: InputCost(**cost) if isinstance(cost, Mapping) else cost for name, cost in recorded.items()

@@ -55,6 +55,10 @@ class LadderConfig:
                 fix='--set "jobs.JOB.config.flops=[2.5e11, 5e11, 1e12, 2e12]"',
             )
 
+    def count_items(self) -> int:
+        """Return the number of training runs, which the job's shards divide among them."""
+        return len(self.trainings())
+
     def trainings(self) -> list[tuple[float, str, Factors]]:
         """Return the budget, varied quantity and factors of every training run, largest budget first."""
         variants = [("", Factors())]  # the middle run, with nothing varied

@@ -1,4 +1,4 @@
-"""Choose the number of CPU threads for fine-tuning jobs that run on this machine.
+"""Choose the number of CPU threads for jobs that train or run a model on this machine.
 
 ``api.driving`` calls this module, which divides the free cores among the jobs that may run at the same time.
 The number of threads is not part of a job's identity. But it changes the last bits of floating-point sums, so
@@ -7,15 +7,14 @@ a job that has started keeps its number, and a repetition takes the number from 
 
 import contextlib
 import shlex
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from tokenmill import recipes, storage
 from tokenmill.api.saved_command import SavedCommand
-from tokenmill.base import system
-from tokenmill.base.environment import variable
 from tokenmill.config import yaml_values
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes.flags.short_keys import expand_overrides, preview_overrides
 from tokenmill.recipes.flags.written import find_origin, has_value, is_overridden
 from tokenmill.recipes.references import resolve_job_references
@@ -23,6 +22,7 @@ from tokenmill.run_folder.changes import is_fresh
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.sizes import expected_shards
 
 MAX_THREADS = 16
 """Maximum threads per rank. A microbatch on a CPU is small, and a larger machine is likely to be shared."""
@@ -34,12 +34,16 @@ def choose_threads(recipe: Recipe, run_dir: str, command: SavedCommand, num_core
 
     The recipe may be a run's record. Its thread counts are then chosen again, unless ``command`` sets them.
     """
-    if not any(map(_is_cpu_tuning, recipe.jobs)):
+    if not any(map(_runs_model_on_cpus, recipe.jobs)):
         return recipe
-    text = command.text or storage.read_text(recipes.find_recipe(command.recipe))
-    values = yaml_values.parse_yaml(text, command.recipe)
-    overrides = expand_overrides(values, command.overrides)
-    user_jobs = preview_overrides(values, overrides).mapping.get("jobs", {})
+    try:
+        text = command.text or storage.read_text(recipes.find_recipe(command.recipe))
+        values = yaml_values.parse_yaml(text, command.recipe)
+        overrides = expand_overrides(values, command.overrides)
+        user_values = preview_overrides(values, overrides).mapping
+    except (ConfigError, InputError):  # a run resumes from its record even if its recipe's file is gone
+        return recipe
+    user_jobs = user_values.get("jobs", {})
     with contextlib.suppress(ConfigError):  # a reference may name a value that only a sweep gives
         user_jobs = resolve_job_references(user_jobs, user_jobs, values.place.at("jobs"))
 
@@ -50,12 +54,22 @@ def choose_threads(recipe: Recipe, run_dir: str, command: SavedCommand, num_core
     # Clear the thread counts that the user did not write, so that they are chosen again.
     jobs = [
         _with_thread_count(job, 0)
-        if _is_cpu_tuning(job) and not is_written(job, "resources", "threads")
+        if _runs_model_on_cpus(job) and not is_written(job, "resources", "threads")
         else job
         for job in recipe.jobs
     ]
-    fixed = {job.name for job in jobs if is_written(job, "config", _OPTION)}
+    fixed = {job.name for job in jobs if is_written(job, "config", *_locate_option(job))}
+    # A section such as ``benchmarks`` passes the option on to the jobs that it builds. A budget sets it too.
+    sections = {name: section for name, section in user_values.items() if name != "jobs"}
+    if sections.get("budget") or _mentions_option(sections):
+        fixed |= {job.name for job in jobs if job.kind.stage != "alignment"}
     return with_threads(replace(recipe, jobs=tuple(jobs)), run_dir, num_cores, fixed)
+
+
+def sets_threads(overrides: Sequence[str]) -> bool:
+    """Return whether any ``--set`` argument gives the option ``num_threads``."""
+    parsed = yaml_values.parse_overrides(overrides)
+    return any(_OPTION in override.path or _mentions_option(override.value) for override in parsed)
 
 
 def describe_excess_threads(recipe: Recipe, run_dir: str, num_cores: int) -> list[str]:
@@ -78,15 +92,8 @@ def describe_excess_threads(recipe: Recipe, run_dir: str, num_cores: int) -> lis
     return lines
 
 
-def count_free_cores(workers: int) -> int:
-    """Return the number of this machine's cores that the training jobs of a recipe may share."""
-    limit = variable("OMP_NUM_THREADS").partition(",")[0].strip()
-    limits = [system.count_cores(), system.read_core_quota(), workers, int(limit) if limit.isdigit() else 0]
-    return min(filter(None, limits))
-
-
 def with_threads(recipe: Recipe, run_dir: str, num_cores: int, fixed: Collection[str] = ()) -> Recipe:
-    """Return the recipe with a share of the cores as threads for each fine-tuning job on CPUs.
+    """Return the recipe with a share of the cores as threads for each job that runs a model on CPUs.
 
     A job that has already started keeps its earlier number. The jobs named in ``fixed`` get no share, since
     the user has set their ``num_threads``.
@@ -111,15 +118,37 @@ def _with_thread_count(job: Job, threads: int) -> Job:
     return replace(job, resources=replace(job.resources, threads=threads))
 
 
-def _is_cpu_tuning(job: Job) -> bool:
-    """Return whether a job is a built-in fine-tuning gang on CPUs whose ``num_threads`` is 1."""
-    is_tuning = job.kind.is_built_in and job.kind.stage == "alignment" and job.layout == "gang"
-    return is_tuning and job.config.get(_OPTION) == 1 and not job.resources.mean_gpus
+def _locate_option(job: Job) -> tuple[str, ...]:
+    """Return the keys at which a job's config has ``num_threads``, if the job runs a model."""
+    if job.kind.role == "pretraining" or job.kind.stage == "alignment":
+        return (job.kind.config_at, _OPTION) if job.kind.config_at else (_OPTION,)
+    return ("engine", _OPTION)
+
+
+def _mentions_option(values: object) -> bool:
+    """Return whether nested mappings have the key ``num_threads`` at any depth."""
+    return isinstance(values, Mapping) and (_OPTION in values or any(map(_mentions_option, values.values())))
+
+
+def _runs_model_on_cpus(job: Job) -> bool:
+    """Return whether a built-in job trains or runs a model on CPUs, with a ``num_threads`` of 1."""
+    if not job.kind.is_built_in or job.resources.mean_gpus:
+        return False
+    option: Any = job.config
+    for key in _locate_option(job):
+        option = option.get(key) if isinstance(option, Mapping) else None
+    if option != 1:
+        return False
+    if job.kind.role == "pretraining":
+        return "size" not in job.inputs  # that input has the number of threads that was measured to be best
+    if job.kind.stage == "alignment":
+        return job.layout == "gang"
+    return "checkpoint" in job.inputs
 
 
 def _takes_threads(job: Job) -> bool:
-    """Return whether a job fine-tunes on CPUs and has no number of threads in its resources yet."""
-    return _is_cpu_tuning(job) and not job.resources.threads
+    """Return whether a job runs a model on CPUs and has no number of threads in its resources yet."""
+    return _runs_model_on_cpus(job) and not job.resources.threads
 
 
 def _count_concurrent_tasks(name: str, nodes: Mapping[str, Node], num_cores: int) -> int:
@@ -132,6 +161,17 @@ def _count_concurrent_tasks(name: str, nodes: Mapping[str, Node], num_cores: int
         is_ordered = other in ancestors[name] or name in ancestors[other]
         if is_ordered or has_manifest(node.folder.url):
             continue
-        has_one_task_by_default = node.job.layout == "gang" or node.job.sharding.mode == "whole"
-        count += node.job.resources.tasks or (1 if has_one_task_by_default else num_cores)
+        count += _count_processes(node.job, num_cores)
     return max(1, count)
+
+
+def _count_processes(job: Job, num_cores: int) -> int:
+    """Return the largest number of processes that a job runs at once on a machine."""
+    sharding = job.sharding
+    has_one_task_by_default = job.layout == "gang" or sharding.mode == "whole"
+    num_tasks = job.resources.tasks or (1 if has_one_task_by_default else num_cores)
+    if job.layout == "array" and sharding.mode == "count" and sharding.count and not sharding.each:
+        num_tasks = min(num_tasks, expected_shards(job, 0))
+    if job.kind.role == "batch_generation":  # a task starts a process for each tensor parallel rank
+        num_tasks *= job.config.get("engine", {}).get("tp", 1)
+    return num_tasks

@@ -7,12 +7,12 @@ from unittest import mock
 
 import pytest
 import torch
-from tools.lib.alignment_jobs import metrics_of, run_job
 
-from tokenmill.alignment import onednn, session
 from tokenmill.kernels.checking.fast_paths import turned_off
-from tokenmill.models.presets import preset
+from tokenmill.parallel import onednn
 from tokenmill.parallel.linear import OwnMatmuls, linear
+from tokenmill.parallel.parts import DimSlice
+from tokenmill.parallel.tensor_parallel import ColumnLinear, columns
 
 pytestmark = pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch lacks oneDNN")
 
@@ -42,56 +42,43 @@ def compute_all(matmuls, num_rows):
     ]
 
 
-@pytest.mark.parametrize("num_rows", [0, 1, 33])
+@pytest.mark.parametrize("num_rows", [1, 33])
 def test_outputs_and_gradients_equal_those_of_torch(num_rows):
     expected = compute_all(OwnMatmuls(), num_rows)
     torch.testing.assert_close(compute_all(onednn.OneDnnMatmuls(), num_rows), expected, rtol=0, atol=0)
 
 
-def test_onednn_is_not_called_while_its_fast_path_is_off(monkeypatch):
-    monkeypatch.setattr(onednn, "_multiply_transposed", None)
-    with turned_off(["cpu_kernels"]):
-        torch.testing.assert_close(compute_all(onednn.OneDnnMatmuls(), 5), compute_all(OwnMatmuls(), 5))
-
-
-@pytest.mark.skipif(not hasattr(torch.ops.mkldnn, "_linear_pointwise"), reason="torch lacks the operator")
 @pytest.mark.parametrize(
-    ("options", "has_onednn_layers"),
-    # LoRA replaces every linear layer of a block by a frozen one, which keeps MKL even without an adapter.
-    [({}, True), ({"lora": {"rank": 2, "layers": ["query", "value"]}}, False)],
-    ids=["full", "lora"],
+    ("num_rows", "mode", "is_used"),
+    [
+        (64, torch.enable_grad, True),
+        (64, torch.inference_mode, True),
+        (0, torch.enable_grad, False),
+        (1, torch.inference_mode, False),
+        (63, torch.inference_mode, False),
+        (64, lambda: turned_off(["cpu_kernels"]), False),
+        (64, lambda: torch.autocast("cpu"), False),
+    ],
+    ids=["training", "scoring", "no rows", "one token", "decoding", "fast path off", "autocast"],
 )
-def test_sft_has_the_same_losses_with_and_without_onednn(
-    options, has_onednn_layers, small, tmp_path, monkeypatch
-):
-    num_steps = 3
-    config = {"num_steps": num_steps, "batch_size": 4, "learning_rate": 0.01, "heldout_examples": 0}
-    config |= {"check_general_ability": False, "check_first_step": False, **options}
-    monkeypatch.setattr(onednn, "_CACHE_LIMITS", {})  # they would stay in the environment of later tests
-
-    def train(*, uses_onednn):
-        monkeypatch.setattr(session, "suits_onednn", lambda *_: uses_onednn)
-        operator = torch.ops.mkldnn._linear_pointwise
-        with mock.patch.object(torch.ops.mkldnn, "_linear_pointwise", wraps=operator) as spy:
-            outputs = run_job("sft", config, tmp_path / str(uses_onednn), **small["conversations"])
-        assert spy.called == (uses_onednn and has_onednn_layers)
-        return [(record["loss"], record["gradient_norm"]) for record in metrics_of(outputs)]
-
-    expected = train(uses_onednn=False)
-    assert len(expected) == num_steps
-    # The libraries differ in the order of their sums. Two orders of n terms differ by at most n * eps times
-    # the sum of the terms' sizes. We allow that for the model's widest layer, once for each step.
-    rtol = num_steps * preset("test", 320).intermediate_size * torch.finfo(torch.float32).eps
-    actual = train(uses_onednn=True)
-    torch.testing.assert_close(actual, expected, rtol=rtol, atol=0)
+def test_layers_call_onednn_only_for_many_rows_in_float32(num_rows, mode, is_used):
+    layer = ColumnLinear(8, DimSlice(size=4, start=0, end=4))
+    torch.nn.init.ones_(layer.weight)
+    layer.matmuls = onednn.OneDnnMatmuls()
+    with mock.patch.object(onednn, "_multiply_transposed", wraps=onednn._multiply_transposed) as spy, mode():
+        inputs = torch.ones(1, num_rows, 8)
+        outputs = [layer(inputs), *(columns(inputs, [layer]) if num_rows else ())]
+    assert spy.call_count == (2 if is_used else 0)
+    assert all((output == 8).all() for output in outputs)
 
 
 @pytest.mark.slow
 def test_onednn_forgets_old_shapes_so_that_its_memory_stays_small():
     script = """
 import torch
-from tokenmill.alignment import onednn
-onednn.use_onednn([])
+from tokenmill.parallel import onednn
+onednn.is_onednn_faster = lambda: True
+onednn.choose_matmuls(torch.nn.Identity(), 256, torch.device("cpu"), torch.float32)
 for num_rows in [*range(2, 102), 2]:
     print("next shape", flush=True)
     onednn.OneDnnMatmuls().outputs(torch.ones(num_rows, 8), [torch.ones(8, 8)])
