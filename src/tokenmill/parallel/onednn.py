@@ -62,7 +62,8 @@ class OneDnnMatmuls:
         """Return whether the inputs have many rows, and are to be multiplied in float32 on a CPU."""
         if not inputs.is_cpu or inputs.dtype != torch.float32 or inputs.shape[:-1].numel() < _MIN_ROWS:
             return False
-        if torch.is_autocast_enabled("cpu") or torch.backends.mkldnn.matmul.fp32_precision == "bf16":
+        precision = torch.backends.mkldnn.matmul.fp32_precision  # type: ignore[attr-defined]  # torch's
+        if precision == "bf16" or torch.is_autocast_enabled("cpu"):
             return False
         return is_on("cpu_kernels")
 

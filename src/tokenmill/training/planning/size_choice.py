@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.base import system
 from tokenmill.base.environment import count_free_cores
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.machine_gpus import visible_gpus
@@ -240,7 +241,9 @@ def _seconds(config: SizingConfig) -> float:
 
 def max_threads(config: SizingConfig) -> int:
     """Return the maximum number of CPU threads that a rank may use."""
-    return config.num_threads or max(1, count_free_cores() // config.num_ranks)
+    # In a job on SLURM, OMP_NUM_THREADS is already the share of one rank.
+    share = min(count_free_cores(), system.count_cores() // config.num_ranks)
+    return config.num_threads or max(1, share)
 
 
 def _check(config: SizingConfig, task: Task, num_tokens: int, num_heldout: int) -> None:
