@@ -23,7 +23,6 @@ from tokenmill.base.jit.compiling import ForkingCache
 from tokenmill.data.classifiers import fasttext_model
 from tokenmill.data.extraction import extractors
 from tokenmill.data.extraction.office.convert import office_extractor
-from tokenmill.data.formats import xlsx
 from tokenmill.data.inspect import search
 from tokenmill.datatrove import arguments as script_arguments
 from tokenmill.datatrove import ranks
@@ -316,7 +315,6 @@ def test_missing_private_python_api_error_suggests_a_supported_python_version(na
 READERS = {
     "_sbatch_args": script_arguments._read_flags,
     "_run_for_rank": lambda executor: ranks._run_rank(executor, 0),
-    "_get_source": xlsx._read_merged_ranges,
     "_keep_in_fp32_modules_strict": published._widen_tensors,
 }
 

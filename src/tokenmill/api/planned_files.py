@@ -180,11 +180,13 @@ def _find_column_error(job: Job, files: _Files, survey: InputSurvey) -> InputErr
     if survey.is_documents and job.config["reader"]["text_key"] == "text":
         row_files = [file for file in row_files if load_columns(file.columns).text]
     for file in filter(_is_quick_to_check, row_files[:_MAX_CHECKED_FILES]):
-        from tokenmill.data.readers import ReaderConfig, read_documents  # deferred: few plans have such files
+        from tokenmill.data.formats.account import Account  # deferred: few plans have such files
+        from tokenmill.data.readers import ReaderConfig, read_documents
 
         piece = _cut_beginning(file)
         try:
-            next(read_documents([piece], build(ReaderConfig, job.config["reader"], job.name)), None)
+            config = build(ReaderConfig, job.config["reader"], job.name)
+            next(read_documents([piece], config, Account(is_preview=True)), None)
         except InputError as error:
             error.scope_fix(FixScope(job=job.name))
             return error

@@ -23,7 +23,6 @@ TESTED_VERSIONS = {
     "datatrove": "0.10.1",
     "lm_eval": "0.4.13",
     "numba": "0.68.1",
-    "openpyxl": "3.1.5",
     "python-oxmsg": "0.0.2",
     "submitit": "1.5.4",
     "tantivy": "0.27.0",

@@ -12,7 +12,6 @@ import contextlib
 import functools
 import itertools
 import random
-import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -28,7 +27,7 @@ from tokenmill.data.formats.lines import stored_text
 from tokenmill.data.formats.office import UnreadableDocumentError, read_office
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.formats.text_encoding import ENCODING_ADVICE, OtherEncodingError, has_other_encoding
-from tokenmill.data.formats.xlsx import read_xlsx
+from tokenmill.data.formats.xlsx import may_have_text_column, read_xlsx
 from tokenmill.data.source_files.reader import suggest_recipe
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
@@ -245,35 +244,15 @@ def read_xml(read: _Read, file: BinaryIO, source: ReadContext) -> Iterator[ReadI
 
 
 def _read_workbook(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
-    """Yield the rows of a workbook that has the text column, or else all its sheets as one document.
-
-    The office converter runs first, because it is faster than openpyxl and has resource limits.
-    """
-    converted: list[Document] = []
-    conversion_error = None
-    conversion_account = Account()
+    """Yield the rows of a workbook that has the text column, or else all its sheets as one document."""
+    broken_before = dict(source.account.broken)
     try:
-        converted = list(read_office(file, replace(source, account=conversion_account)))
-    except UnreadableDocumentError as error:
-        if error.reason not in ("too_long", "too_complex", "damaged"):  # rows may still be readable
-            raise
-        conversion_error = error
-    # Look for a cell with the text column's name in the converted tables, possibly in bold or italics.
-    header_cell = re.compile(rf"(^|\|)[ *_]*{re.escape(source.config.text_key)}[ *_]*(\||$)", re.I | re.M)
-    if conversion_error or any(header_cell.search(document.text) for document in converted):
-        broken_before = dict(source.account.broken)
-        try:
+        if may_have_text_column(file, source):
             yield from read_xlsx(file, source)
             return
-        except InputError as error:  # raised before the first row is yielded
-            source.account.broken = broken_before
-            if conversion_error:
-                raise conversion_error from error
-    # The workbook is not read as rows, so use the converted document, and add the converter's counts.
-    source.account.documents += len(converted)
-    for reason, count in conversion_account.noted.items():
-        source.account.note(reason, count)
-    yield from converted
+    except InputError:  # raised before the first row is yielded
+        source.account.broken = broken_before
+    yield from read_office(file, source)
 
 
 def refuse_skipped_sources(task: Task, account: Account) -> None:

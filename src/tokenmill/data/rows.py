@@ -21,8 +21,8 @@ from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.columns import object_of
 from tokenmill.data.formats.lines import text_lines
 from tokenmill.data.formats.reading import ReaderConfig
+from tokenmill.data.formats.sheets import SHEET_FIX
 from tokenmill.data.formats.text_encoding import OtherEncodingError
-from tokenmill.data.formats.xlsx import SHEET_FIX
 from tokenmill.data.readers import read_as, read_batches
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece

@@ -13,6 +13,7 @@ from tokenmill.data.broken_links import count_broken_links
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.data.formats.reading import ReaderConfig
+from tokenmill.data.formats.stored_sheets import find_sheet_store
 from tokenmill.data.guard import report_skipped
 from tokenmill.data.removal_rules.later_jobs import read_run_rules
 from tokenmill.data.wiki.reader import SENTENCES_KEY, refuse_lost_text
@@ -37,6 +38,7 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     """
     account = Account(on_broken=_logger(task, "broken"), on_passed_over=_logger(task, "passed over"))
     account.find_input = functools.partial(folder.find_whole_input, task)
+    account.find_sheet_store = functools.partial(find_sheet_store, task)
     account.allows_damage = task.job.tolerance.broken_share > 0
     if "writer" in task.job.config:  # the job writes its documents, so their rows must stay restorable
         keep_rows(task, account)

@@ -11,6 +11,7 @@ This module implements `tokenmill gc`. It deletes these kinds of files:
     *.request          operator requests that a complete job will not serve
     .*.partial         files whose writer died
     RUN/passes/        work files of an interrupted verify, remove, training-summary or search
+    RUN/sheets/        parsed sheets of workbooks, which the jobs of an interrupted run have left
     upload             in an object store, the parts of an upload that was never completed
 
 It keeps the run's events, alert marks, excluded nodes and code, and a job's statuses and set-aside
@@ -44,7 +45,7 @@ from tokenmill.operations.idle import live_launches
 from tokenmill.operations.passes.folders import list_passes
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.marks import was_restored
-from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.files.paths import SHEET_FILE, SHEETS, has_manifest, is_job
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
 from tokenmill.run_folder.holds import read_holds
 from tokenmill.run_folder.job_records import FORMAT
@@ -68,7 +69,7 @@ _PROGRESS = (
     f"{STAGES_FOLDER}/",
 )
 """Path prefixes of checkpoints and partial results. Other files in ``progress/`` may be needed to resume."""
-_RUN_RECORDS = ("alerts", "events", "nodes")
+_RUN_RECORDS = ("alerts", "events", "nodes", SHEETS)
 """Folders of a run in which a dead writer may have left a partial file."""
 _OF_SHARD = re.compile(r"\d{5}\.")
 """Matches the five-digit shard number at the start of an output's file name."""
@@ -141,9 +142,10 @@ def gc(run_url: str, executor: Executor, *, dry_run: bool = False) -> list[Orpha
     # Partial files of the run itself are orphans only if nothing works on the run.
     if not live and driver_of(run_url) is None:
         orphans += _orphans("", "partial", _list_run_partials(storage.absolute(run_url)))
+        orphans += _orphans("", "sheet", storage.list_files(storage.join(storage.absolute(run_url), SHEETS)))
     # Delete the orphans, and keep in the list only those that could be deleted.
     removers = {name: _make_remover(folder) for name, folder in folders.items()}
-    removers[""] = Remover(storage.absolute(run_url))
+    removers[""] = Remover(storage.absolute(run_url), f"{JOB_FILE}|{SHEET_FILE}")
     orphans = [orphan for orphan in orphans if _remove(orphan, removers[orphan.job], dry_run=dry_run)]
     if not dry_run:
         for folder in folders.values():

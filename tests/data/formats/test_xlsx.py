@@ -1,14 +1,18 @@
 """The reader turns the rows of an Excel workbook into documents, without rounding values."""
 
 import datetime
+import zipfile
 
 import openpyxl
 import pytest
 
-from tokenmill.data.formats.account import Account
+from tokenmill.data.formats import stored_sheets, xlsx
+from tokenmill.data.formats.account import Account, SheetStore
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece
+
+SHEET = "xl/worksheets/sheet1.xml"
 
 
 def read(path, account=None, **options):
@@ -115,3 +119,76 @@ def test_merged_xlsx_cell_gives_its_value_to_every_row_it_spans(tmp_path):
     found = [(each.text, each.metadata.get("system") or "", each.metadata["topic"]) for each in documents]
     assert found == [("a", "S", "x"), ("b", "S", "x"), ("c", "S", "y"), ("d", "", "z")]
     assert account.broken == {"cell": 2}
+
+
+def save_rows(path, rows):
+    book = openpyxl.Workbook()
+    for row in rows:
+        book.active.append(row)
+    book.save(path)
+    return path
+
+
+def edit_sheet(path, old, new):
+    with zipfile.ZipFile(path) as archive:
+        members = {name: archive.read(name) for name in archive.namelist()}
+    assert old in members[SHEET]
+    members[SHEET] = members[SHEET].replace(old, new)
+    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name, data in members.items():
+            archive.writestr(name, data)
+
+
+def test_stray_xlsx_cell_pads_no_rows(tmp_path):
+    path = save_rows(tmp_path / "a.xlsx", [["text", "n"], ["a", 1], ["b", None]])
+    stray_row = b'<row r="200000"><c r="A200000"><v>7</v></c><c r="XFD200000"><v>1</v></c></row>'
+    edit_sheet(path, b"</sheetData>", stray_row + b"</sheetData>")
+    documents = read(path)
+    assert [each.id for each in documents] == ["a.xlsx/0", "a.xlsx/1", "a.xlsx/199998"]
+    assert [each.metadata["Unnamed: 16383"] for each in documents] == [None, None, 1]
+    assert list(documents[0].metadata) == ["n", "Unnamed: 16383"]
+
+
+def test_xlsx_cells_without_references_and_with_runs_are_read(tmp_path):
+    path = save_rows(tmp_path / "a.xlsx", [["text", "n"]])
+    runs = b'<r><t>10</t></r><r><rPr><vertAlign val="superscript"/></rPr><t>6</t></r><rPh><t>aid</t></rPh>'
+    row = b'<row><c t="inlineStr"><is>%s</is></c><c><f>1+1</f><v>2</v></c></row>' % runs
+    edit_sheet(path, b"</sheetData>", row + b"</sheetData>")
+    assert [(each.text, each.metadata) for each in read(path)] == [("10^6", {"n": 2})]
+
+
+def test_xlsx_that_could_unpack_beyond_the_limit_is_refused(tmp_path):
+    path = save_rows(tmp_path / "a.xlsx", [["text"], *[["a" * 30_000]] * 4])
+    assert path.stat().st_size < 100_000
+    edit_sheet(path, b"</sheetData>", b" " * 100_000 + b"</sheetData>")
+    with pytest.raises(InputError, match=r"(?s)too large.*a\.xlsx.*unpacks to.*max_unpacked_bytes=N"):
+        read(path, max_unpacked_bytes=100_000)
+    edit_sheet(path, b"<worksheet", b'<!DOCTYPE a [<!ENTITY e "e">]><worksheet')
+    with pytest.raises(InputError, match="declares a document type"):
+        read(path)
+
+
+def test_preview_reads_on_if_merged_cells_complete_the_header(tmp_path, monkeypatch):
+    monkeypatch.setattr(xlsx, "SAMPLE_ROWS", 4)
+    path = save_rows(tmp_path / "a.xlsx", [["text"], [None, "question", "answer"], *[["a", "b", "c"]] * 3])
+    edit_sheet(path, b"</sheetData>", b'</sheetData><mergeCells><mergeCell ref="A1:A2"/></mergeCells>')
+    options = {"more_text_keys": ("question",)}
+    assert read(path, Account(is_preview=True), **options)[0].text == "a\nb"
+
+
+def test_stored_sheet_serves_later_jobs_until_the_last_one_or_a_change(tmp_path, monkeypatch):
+    def read_in_job(*, is_needed_later, **options):
+        store = SheetStore(str(tmp_path / "sheets"), is_needed_later)
+        account = Account(find_sheet_store=lambda piece: store, keeps_rows=lambda: True, **options)
+        return [(each.id, each.text, each.metadata, each.row_layout) for each in read(path, account)]
+
+    path = save_rows(tmp_path / "a.xlsx", [["text", "n"], ["old", 1]])
+    read_in_job(is_needed_later=True, is_removed=lambda document: False)
+    assert not (tmp_path / "sheets").exists()
+    read_in_job(is_needed_later=True)
+    save_rows(path, [["text", "n"], ["a", 0.5], ["b", "#REF!"], ["c", datetime.date(2024, 2, 1)]])
+    parsed = read_in_job(is_needed_later=True)
+    assert [text for _, text, _, _ in parsed] == ["a", "c"]
+    monkeypatch.delattr(stored_sheets, "read_sheet")
+    assert read_in_job(is_needed_later=False) == parsed
+    assert len(list((tmp_path / "sheets").iterdir())) == 1  # that of the old workbook

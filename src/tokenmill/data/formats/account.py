@@ -10,6 +10,7 @@ import functools
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.packed_lines import PackedLines
@@ -100,6 +101,14 @@ class _Trial:
     detail: str = ""
 
 
+class SheetStore(NamedTuple):
+    """The folder in which the jobs of a run share a parsed sheet. See ``stored_sheets``."""
+
+    url: str
+    is_needed_later: bool
+    """Whether another job that reads the same workbook is still incomplete."""
+
+
 @dataclass(kw_only=True)
 class Account:
     """Counts the documents that a reader has read, and all other records by reason."""
@@ -126,6 +135,10 @@ class Account:
     """Whether the job outputs the user's own table, so that rows without text are documents too."""
     find_input: Callable[[Piece], WholeInput] | None = None
     """Returns the whole input that a file belongs to. If this is None, every file must be readable."""
+    find_sheet_store: Callable[[Piece], SheetStore | None] = lambda piece: None
+    """Returns where the parsed sheet of a workbook is shared with other jobs, or None if it is not."""
+    is_preview: bool = False
+    """Whether the caller only checks a file's columns, so that the first rows of a workbook are enough."""
     files: _Files = field(default_factory=_Files)
     allows_damage: bool = True
     """Whether a damaged document may be skipped."""

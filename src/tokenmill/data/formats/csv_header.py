@@ -1,15 +1,15 @@
 """Find the delimiter and the header row of a CSV table, which may have title lines above its header.
 
-The reader ``csv`` calls ``find_header`` with the first lines of a file. Every command must see the same rows,
-so all of them search for the same usual column names, plus those that the user has given. A row with such a
-name is a candidate, and heuristics rule out the candidates that are titles or data. A table without any of
-these names is judged by its shape. A row is *wide* if it has several non-empty cells.
+The readers ``csv`` and ``xlsx`` call ``find_header`` with the first rows of a file. Every command must see
+the same rows, so all of them search for the same usual column names, plus those that the user has given. A
+row with such a name is a candidate, and heuristics rule out the candidates that are titles or data. A table
+without any of these names is judged by its shape. A row is *wide* if it has several non-empty cells.
 """
 
 import contextlib
 import csv
 from collections.abc import Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from tokenmill.data.formats.columns import number_names
@@ -18,6 +18,8 @@ from tokenmill.errors import InputError
 from tokenmill.run_folder.listing.file_columns import load_columns
 from tokenmill.tokens.chat.row_formats import NAMES
 
+MAX_TITLE_LINES = 20
+"""The header must be within this many lines."""
 _USUAL_NAMES = frozenset(name for names in NAMES.values() for name in names)
 _LONE_NAMES = ("text", "prompt", "question")
 """Names that count as the header of a single-column table when they are alone in a line."""
@@ -51,12 +53,30 @@ class _Candidate(NamedTuple):
     """Whether the row has a requested name that is not commonly used, so that the user must have typed it."""
 
 
-def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> TableHeader:
-    """Infer a table's delimiter and header from its first lines.
+def find_header(rows_by_delimiter: Mapping[str, list[list[str]]], source: ReadContext) -> TableHeader:
+    """Infer a table's delimiter and header from the first rows that each possible delimiter gives.
 
-    The first of ``delimiters`` is preferred, and is also the fallback.
+    The first delimiter is preferred, and is also the fallback.
+
+    Raises:
+        InputError: it is not clear where the data begin, or ``#columns`` does not fit the rows.
     """
-    rows_by_delimiter = {delimiter: _parse_head(head, delimiter) for delimiter in delimiters}
+    header = _choose_header(rows_by_delimiter, source)
+    if source.form == "entries" and not is_wide(header.names):  # a single column of entries has no header
+        return replace(header, names=["" for _ in header.names], num_above=-1)
+    if header.num_doubtful_rows:
+        raise InputError(
+            "the rows above the header of a table's only column may be a title or data",
+            where=source.piece.url,
+            got=f"{header.num_doubtful_rows} above {''.join(header.names)!r}",
+            fix="put a blank line below a title; if they are data, put the column's name in the first row, "
+            "or name the column: 'FILE#columns=text'",
+        )
+    return header
+
+
+def _choose_header(rows_by_delimiter: Mapping[str, list[list[str]]], source: ReadContext) -> TableHeader:
+    """Return the header that ``#columns`` gives, or else the most likely row."""
     if names := load_columns(source.piece.columns).names:
         return _build_given_header(list(names), rows_by_delimiter, source)
     delimiter, index = _by_names(rows_by_delimiter, source.config) or _by_shape(rows_by_delimiter)
@@ -323,7 +343,7 @@ def match_names(row: Sequence[str], config: ReaderConfig) -> list[str]:
     return names
 
 
-def _parse_head(head: Sequence[str], delimiter: str) -> list[list[str]]:
+def parse_head(head: Sequence[str], delimiter: str) -> list[list[str]]:
     """Parse the first lines of a file into rows, up to the first row that cannot be read."""
     rows = []
     with contextlib.suppress(csv.Error):

@@ -219,8 +219,6 @@ class ReadContext:
     form: RecordForm = "documents"
     layout: RowLayout = RowLayout()  # noqa: RUF009 - it is immutable
     """The fields of the ``RowLayout`` that all rows of the file share, such as ``source`` and ``types``."""
-    number_formats: Sequence[tuple[str, ...]] = ()
-    """For each row of a workbook, from the top, the number formats of its cells. A text cell has ""."""
     has_text_column: bool = True
     """False if the first records of a JSON file all lack the text key.
 

@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.operations.passes.folders import PASS_PATH
 from tokenmill.operations.passes.steps import StepItem
 from tokenmill.run_folder.files.paths import (
+    SHEET_FILE,
     JobPath,
     is_job,
     list_folder_names,
@@ -53,7 +54,7 @@ _TEXT = r".*\.(jsonl?|ya?ml|txt|html|md|csv|tsv)"
 _PARTIAL = r"(.*/)?\.[^/]+\.[0-9a-f]+\.partial"
 _RUN_KINDS: dict[Kind, str] = {
     "other": rf"({'|'.join(_UNSEARCHED)})/.*|driver\.json|drivers/\d+\.json",
-    "cache": rf"report\.(json|html)|inspect\.html|inspect/.*\.zip|{_PARTIAL}",
+    "cache": rf"report\.(json|html)|inspect\.html|inspect/.*\.zip|{SHEET_FILE}|{_PARTIAL}",
     "log": r"(events|alerts)/.*\.jsonl?|.*\.(log|out)",
     "tokens": r".*\.(tokens|textindex)",
     "rows": _ROWS,

@@ -22,7 +22,7 @@ from tokenmill.config.values import added
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.reading import ReaderConfig
-from tokenmill.data.formats.xlsx import SHEET_FIX
+from tokenmill.data.formats.sheets import SHEET_FIX
 from tokenmill.data.rows import build_encoding_error
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.evaluation.grading.answers import PYTHON, read_accepted

@@ -33,7 +33,7 @@ def use_prompt_column(draft: RecipeDraft) -> RecipeDraft:
     """
     if not draft.need_inputs:
         return draft
-    find_usual = functools.cache(_find_usual_column)  # two jobs read one file, and a workbook is read whole
+    find_usual = functools.cache(_find_usual_column)  # two jobs may read one file
     for name, job in draft.jobs.items():
         options = read_mapping(job, "config")
         reader = options.get("reader", {})
@@ -179,6 +179,7 @@ def _match_column(row: Mapping[str, Any], candidates: tuple[str, ...]) -> str:
 def _read_first_row(path: str, candidates: tuple[str, ...], sheet: str, encoding: str) -> Mapping[str, Any]:
     """Return the first row of a local file, or an empty mapping if the file has none or is unreadable."""
     from tokenmill.data import rows  # deferred: it imports all readers
+    from tokenmill.data.formats.account import Account
     from tokenmill.data.readers import ReaderConfig
 
     if not os.path.isfile(path) or not rows.has_rows(path):
@@ -187,7 +188,7 @@ def _read_first_row(path: str, candidates: tuple[str, ...], sheet: str, encoding
         config = ReaderConfig(
             text_key="", sheet=sheet, encoding=encoding, known_columns=("text", *candidates)
         )
-        first = next(rows.read_rows([rows.find_whole_piece(path)], config), None)
+        first = next(rows.read_rows([rows.find_whole_piece(path)], config, Account(is_preview=True)), None)
     except (OSError, TokenmillError):  # the job reports these, with their place
         return {}
     return first.values if first else {}

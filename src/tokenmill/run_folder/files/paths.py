@@ -18,6 +18,9 @@ from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON, RUN_JSON
 JOBS = "jobs"
 JOB_FOLDER = rf"{JOBS}/[^/]+-[0-9a-f]{{10}}"
 """The regular expression for the path of a job's folder, relative to its run."""
+SHEETS = "sheets"
+"""The folder of a run in which its jobs share the parsed sheets of workbooks."""
+SHEET_FILE = rf"{SHEETS}/[0-9a-f]{{64}}\.zst"
 # RUN/jobs/NAME-IDENTITY/REST
 _IN_JOB = re.compile(rf"(?:(.*)/)?({JOB_FOLDER})(?:/(.*))?", re.DOTALL)
 # RUN/latest/JOB/PORT/REST, where PORT has no glob characters

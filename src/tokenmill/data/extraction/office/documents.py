@@ -13,19 +13,19 @@ from html import escape
 from tokenmill.base.extras import optional
 from tokenmill.data.extraction.fast.layout import write_whole_page
 from tokenmill.data.extraction.office import ConversionError
-from tokenmill.data.extraction.office.cells import read_sparse_sheets
 from tokenmill.data.extraction.office.hidden_cells import unhide_cells
 from tokenmill.data.extraction.office.markup import write_html
 from tokenmill.data.extraction.office.package import check_package
 from tokenmill.data.extraction.office.prepare import prepare_package, prepare_rtf
 from tokenmill.data.extraction.office.text_boxes import write_text_boxes
+from tokenmill.data.extraction.office.workbook import Sheet, Workbook
 from tokenmill.data.text.encodings import decode_html
 from tokenmill.data.text.html_detection import is_html
 
 OLE_SIGNATURE = b"\xd0\xcf\x11\xe0"
 _CELL = re.compile(rb'c r="([A-Z]{1,3})(\d{1,7})"[^<>/]*>')
 _MAX_EMPTY_CELLS = 200_000
-"""A workbook is read with openpyxl instead of anydoc if a sheet has more empty cells than this.
+"""A workbook is read with ``workbook`` instead of anydoc if a sheet has more empty cells than this.
 
 anydoc builds a sheet's whole grid, however few cells have a value.
 """
@@ -41,6 +41,7 @@ def convert_document(data: bytes, max_bytes: int) -> tuple[str, str]:
         max_bytes: the largest size to which a ZIP-based file may unpack.
     """
     anydoc = optional("anydoc", "reading office documents")
+    original = data
     text_box_html = ""
     # A ZIP-based file is checked and preprocessed before anydoc reads it.
     if data.startswith(b"PK"):
@@ -50,7 +51,7 @@ def convert_document(data: bytes, max_bytes: int) -> tuple[str, str]:
             data = prepare_package(archive) or data
             sheets = (name for name in archive.namelist() if name.startswith("xl/worksheets/"))
             if any(_count_empty_cells(archive.read(name)) > _MAX_EMPTY_CELLS for name in sheets):
-                return "xlsx", write_whole_page(_write_large_workbook(data) + text_box_html)
+                return "xlsx", write_whole_page(_write_large_workbook(original) + text_box_html)
     kind = anydoc.format_from_bytes(data)
     # Web applications often export HTML under the name of an office file.
     if kind is None and is_html(decode_html(data[:_HEAD_BYTES], None)[0]):
@@ -70,7 +71,7 @@ def convert_document(data: bytes, max_bytes: int) -> tuple[str, str]:
         raise ConversionError("damaged", "the file's content does not match its extension") from error
     except anydoc.ResourceLimitError as error:
         if kind == "xlsx" and data.startswith(b"PK"):
-            return kind, write_whole_page(_write_large_workbook(data) + text_box_html)
+            return kind, write_whole_page(_write_large_workbook(original) + text_box_html)
         raise ConversionError("too_complex", str(error)) from error
     return kind, write_whole_page(write_html(document) + text_box_html)
 
@@ -98,8 +99,20 @@ def _count_empty_cells(sheet: bytes) -> int:
 
 
 def _write_large_workbook(data: bytes) -> str:
-    """Return a workbook as HTML, reading it with openpyxl instead of anydoc."""
-    return "".join(_write_sheet(title, rows) for title, rows in read_sparse_sheets(data) if rows)
+    """Return the visible sheets of a workbook as HTML, reading them without anydoc."""
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        workbook = Workbook(archive)
+        sheets = ((sheet.name, _read_texts(workbook, sheet)) for sheet in workbook.sheets if sheet.is_visible)
+        return "".join(_write_sheet(title, rows) for title, rows in sheets if rows)
+
+
+def _read_texts(workbook: Workbook, sheet: Sheet) -> list[dict[int, str]]:
+    """Return the non-empty rows of a sheet. A row maps column numbers to the texts of its cells."""
+    rows = (
+        {column: text for column, text in zip(row.columns, row.texts, strict=True) if text}
+        for row in workbook.read_rows(sheet)
+    )
+    return list(filter(None, rows))
 
 
 def _write_sheet(title: str, rows: list[dict[int, str]]) -> str:

@@ -40,10 +40,8 @@ def check_package(archive: zipfile.ZipFile, max_bytes: int) -> None:
 
     Raises ``ConversionError`` if it is too large or encrypted. Damage raises the error of zipfile or expat.
     """
+    check_unpacked_size(archive, max_bytes)
     members = archive.infolist()
-    num_bytes = sum(member.file_size for member in members)
-    if num_bytes > max_bytes:
-        raise ConversionError("too_large", f"it unpacks to {num_bytes:,} bytes, more than {max_bytes:,}")
     if any(member.flag_bits & _ENCRYPTED_FLAG for member in members) or _has_encrypted_text(archive):
         raise ConversionError("encrypted", "the file has a password or DRM")
     for member in members:
@@ -53,6 +51,13 @@ def check_package(archive: zipfile.ZipFile, max_bytes: int) -> None:
                 expat.ParserCreate().Parse(file.read(member.file_size), True)
             while file.read(_BLOCK_BYTES):
                 pass
+
+
+def check_unpacked_size(archive: zipfile.ZipFile, max_bytes: int) -> None:
+    """Raise ``ConversionError`` if an archive declares more than ``max_bytes``. zipfile unpacks no more."""
+    num_bytes = sum(member.file_size for member in archive.infolist())
+    if num_bytes > max_bytes:
+        raise ConversionError("too_large", f"it unpacks to {num_bytes:,} bytes, more than {max_bytes:,}")
 
 
 def find_left_out(data: bytes) -> list[str]:

@@ -3,7 +3,7 @@
 anydoc ignores superscripts, so that 10⁶ would become 106, and it skips the content of elements that it does
 not know. The edits put marks around superscripts ("raised text"), and replace such elements with equivalent
 ones that anydoc reads. They are regular expressions, and rely on the usual prefixes of XML namespaces.
-``documents`` and the ``xlsx`` reader apply them before they parse a file.
+``documents`` applies them before it parses a file.
 """
 
 import io
