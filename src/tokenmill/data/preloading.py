@@ -25,7 +25,7 @@ _MODULES = {
         "w3lib.encoding",
     ),
     "mediawiki": ("mwparserfromhell",),
-    "mend_text": ("ftfy",),
+    "ftfy": ("ftfy",),
     "perplexity": ("kenlm", "sentencepiece"),
     "pii": ("phonenumbers",),
 }

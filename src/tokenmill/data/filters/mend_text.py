@@ -2,13 +2,16 @@
 
 Speer 2019, "ftfy", doi 10.5281/zenodo.2591652. The defaults keep characters that a model should learn: curly
 quotes, ligatures, full-width characters. No document is dropped.
+
+ftfy fixes each line separately, and is slow even on a line that needs nothing. So one quick search finds the
+lines that it may change, and only those are passed to it.
 """
 
 import functools
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from tokenmill.base.extras import optional
 from tokenmill.config.values import added
@@ -18,8 +21,13 @@ from tokenmill.data.filters.cell_rewriting import judge_cells
 from tokenmill.data.table_rows import TableRows
 from tokenmill.run_folder.jobs.job import Piece
 
-# ftfy does not change ASCII text without entities, escapes or control characters.
-_SUSPECT = re.compile(r"[&\x00-\x08\x0b\x0c\r\x0e-\x1f\x7f]")
+_ALWAYS_FIXED = r"\x00-\x08\x0b\x0e-\x1f\x7f-\x9f\u206a-\u206f\ud800-\udfff\ufeff\ufff9-\ufffc"
+"""Control characters and surrogates, which ftfy changes wherever they stand."""
+_NOT_ASCII = r"\x80-\U0010ffff"
+_ORDINARY_CATEGORIES = ("common", "lower_accented", "lower_common", "upper_common")
+"""ftfy's categories of characters that are no sign of mojibake unless a rarer character is next to them."""
+_MAX_MOJIBAKE_CHARACTERS = 8
+"""Upper bound for the length of a sequence by which ftfy recognizes mojibake."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,6 +89,7 @@ class MendText(Filter, takes_batches=True):
         if not config.unescape_in_cells:
             self._cell_settings = self._settings._replace(unescape_html=False)
         self._rows = TableRows(pieces)
+        self._suspect = _build_suspect_pattern(config, self._ftfy.badness.MOJIBAKE_CATEGORIES)
 
     def judge(self, document: Document) -> None:
         """Fix the document's text with ftfy."""
@@ -92,10 +101,69 @@ class MendText(Filter, takes_batches=True):
 
     def _fix(self, document: Document, *, is_cell: bool) -> None:
         text = document.text
-        if text.isascii() and not _SUSPECT.search(text):
+        lines = list(self._find_suspect_lines(text))
+        if not lines:
             return
         settings = self._cell_settings if is_cell or document in self._rows else self._settings
-        fixed = self._ftfy.fix_text(text, settings)
+        fixed = self._fix_lines(text, lines, settings)
         if fixed != text:
             document.text = fixed
             self.tally.event("mended")
+
+    def _find_suspect_lines(self, text: str) -> Iterator[tuple[int, int]]:
+        """Yield the start and the end of each line that ftfy may change, including its line end."""
+        position = 0
+        while match := self._suspect.search(text, position):
+            position = match.end()
+            if match.lastgroup == "mojibake":
+                start = max(0, position - _MAX_MOJIBAKE_CHARACTERS)
+                if not self._ftfy.badness.is_bad(text[start : position + _MAX_MOJIBAKE_CHARACTERS]):
+                    continue
+            position = text.find("\n", position) + 1 or len(text)
+            yield text.rfind("\n", 0, match.start()) + 1, position
+
+    def _fix_lines(self, text: str, lines: Iterable[tuple[int, int]], settings: Any) -> str:
+        """Return a text in which ftfy has fixed the lines with the given starts and ends."""
+        first_tag = text.find("<")
+        parts = []
+        previous_end = 0
+        for start, end in lines:
+            # With `auto`, ftfy decodes no entities after the first line that looks like HTML.
+            if settings.unescape_html == "auto" and 0 <= first_tag < start:
+                settings = settings._replace(unescape_html=False)
+            parts += [text[previous_end:start], self._ftfy.fix_text(text[start:end], settings)]
+            previous_end = end
+        return "".join([*parts, text[previous_end:]])
+
+
+def _build_suspect_pattern(config: MendTextConfig, categories: Mapping[str, str]) -> re.Pattern[str]:
+    """Build a pattern that matches in every line that ftfy changes.
+
+    A match of the group ``mojibake`` is only a hint, which ftfy's own test can confirm from the characters
+    around it.
+
+    Args:
+        config: the block's settings.
+        categories: the character classes with which ftfy describes mojibake, by name.
+    """
+    fixed = _ALWAYS_FIXED
+    if config.fix_line_breaks:
+        fixed += r"\r\u2028\u2029"
+    if config.uncurl_quotes:
+        fixed += r"\u02bc\u2018-\u201f"
+    if config.fix_latin_ligatures or config.fix_character_width or config.normalization:
+        fixed += _NOT_ASCII
+    # Every sequence that ftfy takes for mojibake has one of these characters.
+    rare = "".join(members for name, members in categories.items() if name not in _ORDINARY_CATEGORIES) + "Ђœ"
+    # The pattern begins with a single class, since `re` skips all other characters in a fast loop.
+    return re.compile(
+        rf"""
+        [{fixed}&{rare}]
+        (?: (?<=[{fixed}])
+          | (?<=&) \#?[0-9A-Za-z]+;     # an HTML entity
+          | (?<=[ÃÂ]) [ ]               # à or a no-break space, whose second byte has become a space
+          | (?P<mojibake> (?=[{_NOT_ASCII}]) | (?<=[{_NOT_ASCII}].) | (?<=[Œœ]) )
+        )
+        """,
+        re.VERBOSE,
+    )
