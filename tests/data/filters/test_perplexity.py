@@ -114,6 +114,35 @@ def test_perplexity_normalization_folds_case_accents_digits_and_punctuation() ->
     assert normalise_line("„Ja“, sagte sie…\t") == '"ja", sagte sie...'
 
 
+def check_words(model_path: str, texts: list[str], *, normalise: bool) -> None:
+    """Check that KenLM gets the words that normalising and splitting each line on its own gives."""
+    block = Perplexity(PerplexityConfig(model_path=model_path, normalise=normalise))
+    for text in texts:
+        lines = [normalise_line(line) if normalise else line for line in text.split("\n")]
+        words = [line.encode(errors="replace").decode().replace("\0", " ").split() for line in lines]
+        prepared, num_words = block._prepare_lines(text)
+        assert [list(map(bytes.decode, line.split())) for line in prepared] == list(filter(None, words))
+        assert num_words == sum(map(len, words))
+
+
+@pytest.mark.parametrize("normalise", [True, False])
+def test_perplexity_block_scores_the_same_words_in_every_script(model_path: str, normalise: bool) -> None:
+    texts = [
+        "“Café”—１٣…\n\u3000\n\tA\tb\u2003c\x85d\0e",
+        "ΟΔΟΣ ΣΑΣ.",
+        "한국어 İ \ud800😀",
+        "a\u302e\u1b44 e\u0301",
+        "",
+    ]
+    check_words(model_path, texts, normalise=normalise)
+
+
+@pytest.mark.slow
+def test_perplexity_block_normalises_every_character_as_in_a_single_line(model_path: str) -> None:
+    texts = [f"Σa{chr(code)}Σ {chr(code)}" for code in range(0x30000)]
+    check_words(model_path, texts, normalise=True)
+
+
 def test_perplexity_block_rejects_bad_bucket_limits_and_missing_or_bad_models(
     model_path: str, tmp_path: Path
 ) -> None:

@@ -21,12 +21,14 @@ from tokenmill.base.extras import optional
 from tokenmill.data.classifiers.fasttext_model import local_file
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.text.character_map import CharacterMap
 from tokenmill.data.text.plain import plain_of
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
 
 BUCKETS = ("head", "middle", "tail")
 _DIGIT = re.compile(r"\d")
-_CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_CONTROLS = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")  # without the line end
+_BLANK = re.compile(r"[^\S\n]")
 _PUNCTUATION = str.maketrans(
     dict(zip("，。、∶：？！（）；–～’━〈〉【】％►´", ",.,::?!();-~'-<>[]%-'", strict=True))
     | dict.fromkeys("„”“«»１」「《》", '"')
@@ -79,6 +81,7 @@ class Perplexity(Filter, takes_batches=True):
         self._config = config
         self._model = load_kenlm(config.model_path)
         self._pieces = _load_sentencepiece(config.sentencepiece_path) if config.sentencepiece_path else None
+        self._characters = _build_character_map(normalise=config.normalise, splits_words=self._pieces is None)
 
     def judge(self, document: Document) -> str | None:
         """Store the text's perplexity and bucket, and filter by them. A text without words is dropped."""
@@ -102,21 +105,39 @@ class Perplexity(Filter, takes_batches=True):
 
         Line ends count as words. Returns None for a text without words.
         """
+        lines, num_words = self._prepare_lines(text)
+        num_words += len(lines)
         total = 0.0
-        num_words = 0
-        for line in text.split("\n"):
-            words = self._words(line)
-            if words:
-                total += self._model.score(" ".join(words), bos=True, eos=True)
-                num_words += len(words) + 1
+        for score in map(self._model.score, lines):  # with the start and the end of a sentence
+            total += score
         # The exponent is capped so that the power does not overflow a float.
         return float(10 ** min(-total / num_words, 300.0)) if num_words else None
 
-    def _words(self, line: str) -> list[str]:
+    def _prepare_lines(self, text: str) -> tuple[list[bytes], int]:
+        """Return the lines that have words, as UTF-8 with spaces between them, and the number of words."""
+        if self._config.normalise and "Σ" in text:
+            text = text.lower()  # the lower case of this one letter depends on its place in the word
+        if self._pieces is None:
+            data = self._characters.apply(text)
+            return list(filter(bytes.strip, data.split(b"\n"))), len(data.split())
         if self._config.normalise:
-            line = normalise_line(line)
-        line = line.encode("utf-8", "replace").decode().replace("\0", " ")
-        return self._pieces.encode(line, out_type=str) if self._pieces else line.split()
+            text = "\n".join(line.strip() for line in text.split("\n"))
+        lines = self._characters.apply(text).decode().split("\n")
+        pieces = [self._pieces.encode(line, out_type=str) for line in lines]
+        return [" ".join(words).encode() for words in pieces if words], sum(map(len, pieces))
+
+
+@functools.cache
+def _build_character_map(*, normalise: bool, splits_words: bool) -> CharacterMap:
+    """Build the map that prepares a text for KenLM or, without ``splits_words``, for SentencePiece."""
+
+    def rewrite(text: str) -> str:
+        if normalise:
+            text = _normalise_characters(text)
+        text = text.encode("utf-8", "replace").decode().replace("\0", " ")
+        return _BLANK.sub(" ", text) if splits_words else text  # KenLM splits only at ASCII whitespace
+
+    return CharacterMap(rewrite)
 
 
 def normalise_line(line: str) -> str:
@@ -125,12 +146,16 @@ def normalise_line(line: str) -> str:
     >>> normalise_line(" Café 1,024… “Yes” ")
     'cafe 0,000... "yes"'
     """
-    line = _DIGIT.sub("0", line.strip().lower())
-    if not line.isascii():
-        decomposed = unicodedata.normalize("NFD", line)
-        line = "".join(letter for letter in decomposed if unicodedata.category(letter) != "Mn")
-        line = line.translate(_PUNCTUATION)
-    return _CONTROLS.sub("", line)
+    return _normalise_characters(line.strip())
+
+
+def _normalise_characters(text: str) -> str:
+    text = _DIGIT.sub("0", text.lower())
+    if not text.isascii():
+        decomposed = unicodedata.normalize("NFD", text)
+        text = "".join(letter for letter in decomposed if unicodedata.category(letter) != "Mn")
+        text = text.translate(_PUNCTUATION)
+    return _CONTROLS.sub("", text)
 
 
 @functools.lru_cache(maxsize=2)
