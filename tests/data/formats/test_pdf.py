@@ -225,6 +225,14 @@ def test_pdf_content_at_the_same_position_on_each_page_is_not_taken_for_a_header
     )
 
 
+def test_pdf_lines_keep_their_positions_after_characters_that_pdfium_leaves_out_of_its_text(read):
+    code = drawn("if ready:", 600, font=2) + drawn("start()", 588, x=96, font=2)
+    page = drawn("A" * 12 + "BC", 700, font=3) + code
+    data = pdf(page, drawn("Enough readable text. " * 4, 700), letters="\x03ok")
+    (document,), *_ = read({"a.pdf": data})
+    assert "if ready:\n    start()" in document.text
+
+
 def test_pdf_accents_drawn_separately_are_combined_with_their_letters(read):
     cases = {
         "François": [("Fran¸", 70, 700), ("cois", 90, 700)],

@@ -5,13 +5,12 @@ gives characters in the order in which the file draws them, which nearly always 
 no OCR: a page that is only an image is counted as scanned.
 """
 
-import ctypes
+import contextlib
 import math
 import re
 import unicodedata
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from itertools import pairwise
+from itertools import compress, pairwise
 from typing import Any
 
 import orjson
@@ -29,7 +28,9 @@ from tokenmill.data.extraction.pdf_margins import without_running_lines
 
 _LINE = re.compile(r"[^\s\x02][^\r\n\x02]*\x02?")
 """Matches a line. PDFium replaces a hyphen and the line end after it with U+0002."""
-_MONOSPACE = re.compile(rb"mono(?!type)|courier|consol|menlo|typewriter|nimbusmon|(cm|sf)tt", re.IGNORECASE)
+_BLANK = re.compile(r"[^\S ]")
+_IS_VISIBLE = bytes(code != ord(" ") for code in range(256))
+_SURROGATE_OR_LIGATURE = re.compile("[\ud800-\udfff\ufb00-\ufb06]")
 _UNMAPPED = re.compile("[\x00-\x08\x0e-\x1f\x7f-\x9f\ue000-\uf8ff\ufffd-\uffff]")
 """Characters of fonts that do not map their glyphs to Unicode."""
 _LIGATURE = re.compile("[\ufb00-\ufb06]")
@@ -42,7 +43,6 @@ _MIN_CELL_GAP_EM = 2.5  # a wider gap between words marks a line as having table
 _EDGE_POINTS = 68
 """Distance from a page's top or bottom within which a line is at the edge: just under an inch."""
 _TAIL_BYTES = 2048  # searched for the header at a file's start, and for the end marker at its end
-_NAME_BYTES = 256  # buffer size for a font's name
 
 
 class _NoTextError(Exception):
@@ -93,15 +93,18 @@ def _read(pdfium: Any, data: bytes, max_pages: int) -> dict[str, Any]:
         if len(document) > max_pages:
             raise _NoTextError("too_many_pages", f"{len(document):,} pages")
         contents = [_read_page(pdfium.raw, page) for page in document]
-    raw_pages = [lines for lines, _ in contents]
-    pages = without_running_lines(raw_pages)
+        raw_pages = [lines for lines, _ in contents]
+        pages = without_running_lines(raw_pages)
+        scanned = {
+            index
+            for index, (_, num_characters) in enumerate(contents)
+            if sum(len(line.text) for line in pages[index]) <= _MAX_STAMP_CHARACTERS
+            and _is_image_page(pdfium.raw, document, index, num_characters=num_characters)
+        }
 
     # Refuse a file that has only scanned pages. Blank pages do not count.
-    num_scanned = sum(
-        is_image and sum(len(line.text) for line in lines) <= _MAX_STAMP_CHARACTERS
-        for lines, (_, is_image) in zip(pages, contents, strict=True)
-    )
-    num_not_blank = sum(bool(lines) or is_image for lines, is_image in contents)
+    num_scanned = len(scanned)
+    num_not_blank = sum(bool(lines) or index in scanned for index, lines in enumerate(raw_pages))
     if num_scanned and num_scanned == num_not_blank:
         raise _NoTextError("scan", f"{num_scanned} of {len(pages)} pages are images")
 
@@ -119,38 +122,50 @@ def _read(pdfium: Any, data: bytes, max_pages: int) -> dict[str, Any]:
     return {"text": text, "pages": len(pages), "scanned_pages": num_scanned, "running_lines": num_running}
 
 
-def _read_page(raw: Any, page: Any) -> tuple[list[PdfLine], bool]:
-    """Return the lines of a page, and whether the page is mainly an image, as a scanned page is.
+def _read_page(raw: Any, page: Any) -> tuple[list[PdfLine], int]:
+    """Return the lines of a page, and its number of characters.
 
     ``raw`` is PDFium's C interface, ``pypdfium2.raw``.
     """
     characters = page.get_textpage()
-    handle = characters.raw
-    # Read the characters one by one, because the indices of get_text_range do not match those of the
-    # positions.
-    codes = [raw.FPDFText_GetUnicode(handle, index) for index in range(characters.count_chars())]
-    text = "".join([chr(code) if code < 0x110000 else "\ufffd" for code in codes])
+    text = _read_characters(raw, characters)
     left, bottom, right, top = page.get_bbox()
     # The baselines of the page's foot and head as the reader sees them, by the page's rotation in degrees.
     edges_by_rotation = {0: (bottom, top), 90: (-right, -left), 180: (-top, -bottom), 270: (left, right)}
     foot, head = edges_by_rotation[page.get_rotation()]
-    lines = [
-        replace(line, is_at_edge=not foot + _EDGE_POINTS < line.baseline < head - _EDGE_POINTS)
-        for line in _read_lines(text, Glyphs(raw, handle))
-    ]
-    is_image = _is_image_page(raw, page, num_characters=len(text))
+    lines = _read_lines(text, Glyphs(raw, characters.raw))
     page.close()
-    return lines, is_image
+    for index, line in enumerate(lines):
+        if not foot + _EDGE_POINTS < line.baseline < head - _EDGE_POINTS:
+            lines[index] = line._replace(is_at_edge=True)
+    return lines, len(text)
 
 
-def _is_image_page(raw: Any, page: Any, *, num_characters: int) -> bool:
+def _read_characters(raw: Any, characters: Any) -> str:
+    """Return the text of one of PDFium's text pages, with one character for each glyph index."""
+
+    def read_one(index: int) -> str:
+        code = raw.FPDFText_GetUnicode(characters.raw, index)
+        return chr(code) if code < 0x110000 else "\ufffd"
+
+    text = characters.get_text_range()
+    num_characters = characters.count_chars()
+    # PDFium's text leaves out some characters, such as control codes. Its indices are then of no use.
+    if len(text) != num_characters:
+        return "".join(map(read_one, range(num_characters)))
+    # U+FFFE stands for a hyphen at the end of a line, or for a glyph without a code.
+    return re.sub("\ufffe", lambda match: read_one(match.start()), text)
+
+
+def _is_image_page(raw: Any, document: Any, index: int, *, num_characters: int) -> bool:
     """Return whether images cover much of a page, or the page has a nested image and hardly any text."""
-    boxes = [image.get_bounds() for image in page.get_objects([raw.FPDF_PAGEOBJ_IMAGE], max_depth=1)]
-    # An image nested in a form has its bounds in the form's units, so only its presence can be checked.
-    if not boxes and num_characters <= _MAX_STAMP_CHARACTERS:
-        return any(True for _ in page.get_objects([raw.FPDF_PAGEOBJ_IMAGE]))
+    with contextlib.closing(document[index]) as page:
+        boxes = [image.get_bounds() for image in page.get_objects([raw.FPDF_PAGEOBJ_IMAGE], max_depth=1)]
+        # An image nested in a form has its bounds in the form's units, so only its presence can be checked.
+        if not boxes and num_characters <= _MAX_STAMP_CHARACTERS:
+            return any(True for _ in page.get_objects([raw.FPDF_PAGEOBJ_IMAGE]))
+        page_area: float = math.prod(page.get_size())
     area: float = sum((right - left) * (top - bottom) for left, bottom, right, top in boxes)
-    page_area: float = math.prod(page.get_size())
     return area >= _MIN_IMAGE_SHARE * page_area
 
 
@@ -160,20 +175,25 @@ def _read_lines(text: str, glyphs: Glyphs) -> list[PdfLine]:
     The positions on a right-to-left page are mirrored, so that its lines also begin at the left.
     """
     text, glyph_indices = join_accents(text, glyphs)
-    is_right_to_left = bool(RIGHT_TO_LEFT.search(text)) and is_mostly_right_to_left(text)
+    has_right_to_left = bool(RIGHT_TO_LEFT.search(text))
+    is_right_to_left = has_right_to_left and is_mostly_right_to_left(text)
+    # One byte for each character, which is 0 for white space.
+    is_visible = _BLANK.sub(" ", text).encode("ascii", "replace").translate(_IS_VISIBLE)
     lines: list[PdfLine] = []
     for row in _group_into_rows(text, glyphs, glyph_indices):
         span = slice(row[0].start(), row[-1].end())
-        if RIGHT_TO_LEFT.search(text[span]):
+        if has_right_to_left and RIGHT_TO_LEFT.search(text[span]):
             lines.append(_build_right_to_left_line(glyphs, text[span], glyph_indices[span], is_right_to_left))
             continue
         for match in row:
-            line = _build_line(glyphs, match[0].rstrip(), glyph_indices[match.start() : match.end()])
+            start, end = match.span()
+            visible = list(compress(glyph_indices[start:end], is_visible[start:end]))
+            line = _build_line(glyphs, match[0].rstrip(), visible)
             if lines and _is_same_row(lines[-1], line):
                 line = _merge(lines.pop(), line)
             lines.append(line)
     if is_right_to_left:
-        return [replace(line, left=-line.right, right=-line.left) for line in lines]
+        return [line._replace(left=-line.right, right=-line.left) for line in lines]
     return lines
 
 
@@ -204,54 +224,43 @@ def _build_right_to_left_line(
     pairs.sort(key=lambda pair: glyphs[pair[1]].middle)
     visible = [index for character, index in pairs if not character.isspace()]
     max_gap = max((glyphs[b].left - glyphs[a].left for a, b in pairwise(visible)), default=0.0)
-    return _measure_line(glyphs, ordered_text, visible, max_gap)
+    return _measure_line(glyphs, ordered_text, visible, lambda _, min_gap: max_gap > min_gap)
 
 
-def _build_line(glyphs: Glyphs, text: str, indices: Sequence[int]) -> PdfLine:
+def _build_line(glyphs: Glyphs, text: str, visible: Sequence[int]) -> PdfLine:
     """Build a left-to-right line, and restore the hyphen at its end that PDFium replaced."""
-    visible = [index for index, character in zip(indices, text, strict=False) if not character.isspace()]
     if text.endswith("\x02") and glyphs.raw.FPDFText_IsHyphen(glyphs.handle, visible[-1]):
         text = text[:-1] + "-"
-    return _measure_line(glyphs, text, visible, _max_gap(glyphs.raw, glyphs.handle, visible))
+    return _measure_line(glyphs, text, visible, glyphs.has_gap)
 
 
-def _measure_line(glyphs: Glyphs, text: str, visible: Sequence[int], max_gap: float) -> PdfLine:
+def _measure_line(
+    glyphs: Glyphs, text: str, visible: Sequence[int], has_gap: Callable[[Sequence[int], float], bool]
+) -> PdfLine:
     """Build a line, taking its position, size and font from its first, middle and last glyph.
 
-    ``visible`` holds the glyph indices of the line's characters, without white space.
+    Args:
+        glyphs: the glyphs of the page.
+        text: the line's text.
+        visible: the glyph indices of the line's characters, without white space.
+        has_gap: tests whether these characters have a gap that is wider than a given distance.
     """
     samples = (visible[0], visible[len(visible) // 2], visible[-1])
-    lefts, rights, baselines, sizes = zip(*(glyphs[index] for index in samples), strict=True)
-    # Combine any surrogate pairs into single characters.
-    text = text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    lefts, rights, baselines, sizes = zip(*map(glyphs.__getitem__, samples), strict=True)
+    if _SURROGATE_OR_LIGATURE.search(text):
+        # Combine surrogate pairs into single characters, and replace ligatures by their letters.
+        text = text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+        text = _LIGATURE.sub(lambda match: unicodedata.normalize("NFKC", match[0]), text)
     return PdfLine(
-        text=_LIGATURE.sub(lambda match: unicodedata.normalize("NFKC", match[0]), text),
+        text=text,
         left=min(lefts),
         right=max(rights),
         baseline=sorted(baselines)[1],  # the median of the three
         size=max(sorted(sizes)[1], 1.0),
-        is_code=all(_is_monospaced(glyphs, index) for index in samples),
-        has_cells=max_gap > _MIN_CELL_GAP_EM * max(sizes),
+        is_code=all(map(glyphs.is_monospaced, samples)),
+        has_cells=has_gap(visible, _MIN_CELL_GAP_EM * max(sizes)),
+        is_at_edge=False,
     )
-
-
-def _is_monospaced(glyphs: Glyphs, index: int) -> bool:
-    name = ctypes.create_string_buffer(_NAME_BYTES)
-    glyphs.raw.FPDFText_GetFontInfo(glyphs.handle, index, name, _NAME_BYTES, None)
-    return bool(_MONOSPACE.search(name.value))
-
-
-def _max_gap(raw: Any, handle: Any, visible: list[int]) -> float:
-    """Return the largest distance from the last character of a word to the first of the next."""
-    x = ctypes.c_double()
-    y = ctypes.c_double()
-
-    def origin(index: int) -> tuple[float, float]:
-        raw.FPDFText_GetCharOrigin(handle, index, x, y)
-        return x.value, y.value
-
-    # A jump in the glyph indices means that white space was skipped, so a new word begins.
-    return max((math.dist(origin(a), origin(b)) for a, b in pairwise(visible) if b > a + 1), default=0.0)
 
 
 def _is_same_row(first: PdfLine, second: PdfLine) -> bool:
@@ -266,4 +275,4 @@ def _merge(first: PdfLine, second: PdfLine) -> PdfLine:
     """Join two pieces of one printed line. The longer piece decides the baseline, size and font."""
     longer = max(first, second, key=lambda line: len(line.text))
     space = " " if second.left - first.right > 0.15 * longer.size else ""
-    return replace(longer, text=first.text + space + second.text, left=first.left, right=second.right)
+    return longer._replace(text=first.text + space + second.text, left=first.left, right=second.right)

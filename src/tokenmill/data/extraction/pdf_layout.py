@@ -10,19 +10,20 @@ Positions are in points, upwards from the foot of the page. Distances are compar
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from itertools import groupby, pairwise
+from typing import NamedTuple
 
 # The start of a list item or of a reference: a bullet, a dash, "a) ", "1. " or "[1] ".
 _ITEM = re.compile(r"[•◦▪■●○‣∙·*\uf0a7\uf0b7]|[-–] |\(?(?:\d{1,2}|[a-z])\) |\d{1,2}\. |\[\w+\] [A-Z]")
 _CAPTION = re.compile(r"(?:Figure|Fig\.|Table) [\d.]+: ")
-_LEADER = re.compile(r" ?\.(?: ?\.){4,} ?")
+_LEADER = re.compile(r"\.(?: ?\.){4,} ?")
 """Dots between an entry of a table of contents and its page number."""
-_SENTENCE_END = re.compile(r"[.!?\u061f:。！？：][\"'”’»)]*$")
+_SENTENCE_ENDS = tuple(".!?\u061f:。！？：")
+_CLOSING_MARKS = "\"'”’»)"
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1780-\u17ff\u3000-\u30ff\u3400-\u9fff\uff00-\uffef]")
 """Scripts without spaces between words."""
 _WORD = re.compile(r"\w+(?:-\w+)*")
-_BROKEN_WORD = re.compile(r"\b(\w+)[-\u2010\xad]\r(\w+)")
+_BROKEN_WORD = re.compile(r"\b(\w++)([-\u2010\xad])\r(\w+)")
 _HYPHENS = ("-", "\u2010", "\xad")
 _CONJUNCTIONS = ("and", "und", "oder")
 """Words after a suspended hyphen, as in "pre- and postwar"."""
@@ -32,8 +33,7 @@ _NUM_NEIGHBOURS = 4
 _MAX_INDENT = 40
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class PdfLine:
+class PdfLine(NamedTuple):
     """One printed line."""
 
     text: str
@@ -76,7 +76,8 @@ def text_of(pages: Sequence[Page]) -> str:
         if separator == "\r" and first.is_code and second.is_code and not is_all_monospaced:
             separator = "\n"
         parts += [separator, second.text if separator == "\r" else texts[index + 1]]
-    return _LEADER.sub(" ", _unwrap("".join(parts)))
+    *entries, rest = _LEADER.split(_unwrap("".join(parts)))
+    return "".join(entry.removesuffix(" ") + " " for entry in entries) + rest
 
 
 def _indented(lines: Sequence[PdfLine]) -> Iterator[str]:
@@ -92,10 +93,13 @@ def _indented(lines: Sequence[PdfLine]) -> Iterator[str]:
 def _right_margin(page: Page, index: int) -> float:
     """Estimate the right margin of a line's column from the neighbouring lines."""
     line = page[index]
+    left = line.left
+    right = line.right
     near = page[max(0, index - _NUM_NEIGHBOURS) : index + _NUM_NEIGHBOURS + 1]
-    rights = [other.right for other in near if other.left < line.right and other.right > line.left]
-    is_justified = sum(abs(right - line.right) < 0.1 * line.size for right in rights) > 2
-    return line.right if is_justified else max(rights, default=line.right)
+    rights = [other.right for other in near if other.left < right and other.right > left]
+    tolerance = 0.1 * line.size
+    is_justified = len([other for other in rights if abs(other - right) < tolerance]) > 2
+    return right if is_justified else max(rights, default=right)
 
 
 def _separator(first: PdfLine, second: PdfLine, margin: float, spacing: float) -> str:
@@ -106,7 +110,7 @@ def _separator(first: PdfLine, second: PdfLine, margin: float, spacing: float) -
     em = first.size
     step = (first.baseline - second.baseline) / em
     is_next_column = step < -1
-    ends_sentence = bool(_SENTENCE_END.search(first.text))
+    ends_sentence = first.text.rstrip(_CLOSING_MARKS).endswith(_SENTENCE_ENDS)
     # A change of font size, a caption, a vertical gap, or a column that ends with a sentence.
     is_other_element = abs(second.size - em) > 0.15 * em or _CAPTION.match(second.text)
     if is_other_element or step > 1.2 * spacing or (is_next_column and ends_sentence):
@@ -135,26 +139,42 @@ def _unwrap(text: str) -> str:
     >>> _unwrap("A hy-\rphen in well-\rknown\rwords is well-known.")
     'A hyphen in well-known words is well-known.'
     """
-    word_counts = Counter(_WORD.findall(_BROKEN_WORD.sub(" ", text).lower()))
-
-    def join(match: re.Match[str]) -> str:
-        head = match[1].lower()
-        tail = match[2].lower()
-        num_joined = word_counts[head + tail]
-        num_hyphenated = word_counts[f"{head}-{tail}"]
-        if num_joined > num_hyphenated or "\xad" in match[0]:
-            return match[1] + match[2]
-        if tail in _CONJUNCTIONS:
-            return f"{match[1]}- {match[2]}"
-        is_compound = (
-            num_hyphenated
-            or not (head + tail).isalpha()
-            or match[1][-1].isupper() != match[2][0].isupper()
-            or all(len(part) > 3 and word_counts[part] for part in (head, tail))
-        )
-        return f"{match[1]}-{match[2]}" if is_compound else match[1] + match[2]
-
-    text = _BROKEN_WORD.sub(join, text).replace("\xad", "")
+    # Every fourth part is the text between two broken words. The others are a head, a hyphen and a tail.
+    parts = _BROKEN_WORD.split(text)
+    if len(parts) > 1:
+        word_counts = _count_words(" ".join(parts[::4]).lower())
+        for index in range(1, len(parts), 4):
+            head, hyphen, tail = parts[index : index + 3]
+            parts[index + 1] = "" if hyphen == "\xad" else _choose_joint(head, tail, word_counts)
+    text = "".join(parts).replace("\xad", "")
     # A wrapped line is joined with a space, except within a script without spaces or after a hyphen or dash.
     unspaced = _UNSPACED.pattern
-    return re.sub(rf"(?<={unspaced})\r(?={unspaced})|(?<=\S[-—])\r", "", text).replace("\r", " ")
+    return re.sub(rf"\r(?:(?<={unspaced}\r)(?={unspaced})|(?<=\S[-—]\r))", "", text).replace("\r", " ")
+
+
+def _count_words(text: str) -> Counter[str]:
+    """Count the words of a text. The pattern runs only once for each distinct string between spaces."""
+    word_counts: Counter[str] = Counter()
+    for chunk, count in Counter(text.split()).items():
+        for word in _WORD.findall(chunk):
+            word_counts[word] += count
+    return word_counts
+
+
+def _choose_joint(head: str, tail: str, word_counts: Counter[str]) -> str:
+    """Return what stands between the two parts of a word that was broken at a hyphen."""
+    changes_case = head[-1].isupper() != tail[0].isupper()
+    head = head.lower()
+    tail = tail.lower()
+    num_hyphenated = word_counts[f"{head}-{tail}"]
+    if word_counts[head + tail] > num_hyphenated:
+        return ""
+    if tail in _CONJUNCTIONS:
+        return "- "
+    is_compound = (
+        num_hyphenated
+        or not (head + tail).isalpha()
+        or changes_case
+        or all(len(part) > 3 and word_counts[part] for part in (head, tail))
+    )
+    return "-" if is_compound else ""
