@@ -50,6 +50,22 @@ def test_each_flag_of_documents_recipe_adds_only_its_optional_jobs(flags, added)
     assert set(load_documents(flags)) == {*DEFAULT_JOBS, *added}
 
 
+@pytest.mark.parametrize(
+    ("flags", "overrides", "is_early"),
+    [
+        ({"where": "score >= 3"}, [], True),
+        ({"where": "score >= 3", "remove-pii": "true", "language": "de"}, [], True),
+        ({"where": "score >= 3 and text != 'a'"}, [], False),
+        ({"where": "language_score > 0.9"}, [], False),
+        ({"where": "body != 'a'", "text-column": "body"}, [], False),
+        ({"where": "score >= 3"}, ["jobs.clean.config.blocks=[{kind: pii}]"], False),
+    ],
+)
+def test_condition_reaches_cleaning_job_only_if_cleaning_keeps_its_columns(flags, overrides, is_early):
+    config = load_documents(flags, *overrides)["clean"].config
+    assert config.get("prefilter") == (flags["where"] if is_early else None)
+
+
 def test_short_key_job_dot_when_turns_on_an_optional_job():
     overrides = recipes.full_overrides("documents", ["pii.when=true"])
     assert overrides == ["jobs.pii.when=true"]

@@ -183,6 +183,8 @@ def test_row_dropped_by_where_filter_does_not_cause_its_duplicate_to_be_dropped(
     run_command("run", "documents", "--data", tmp_path / "rows.csv", *words)
     kept = pd.read_csv(tmp_path / "kept.csv")[["text", "score"]]
     assert kept.to_dict("records") == table.query("score >= 3").to_dict("records")
+    counters = folders_of(str(tmp_path / "run"))["clean"].manifest()["counters"]
+    assert counters["extract/documents_in"] == len(kept)  # the other rows are not cleaned
 
 
 @pytest.mark.not_quick
@@ -342,6 +344,7 @@ def test_misspelled_nested_field_in_condition_fails_even_if_some_rows_are_null(t
         ("scroe is not null", {"score": 4}, "scroe", True),
         ("scroe is null or scroe >= 3", {"score": 4}, "scroe", True),
         ("meta.scroe >= 3", None, "meta.scroe", True),
+        ("meta.score is null or meta.score >= 3", {"score": 1}, "", False),
         ("meta.score >= 3", {"score": 4}, "", False),
     ],
 )

@@ -32,7 +32,7 @@ from tokenmill.data.filters.page_language import (
     derive_page_config,
 )
 from tokenmill.data.filters.url import Url, UrlConfig
-from tokenmill.data.filters.where import Where, WhereConfig
+from tokenmill.data.filters.where import Prefilter, Where, WhereConfig
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.source_columns import find_file_without
 from tokenmill.data.task_reading import account_of
@@ -86,6 +86,11 @@ class PipelineConfig:
     """Read a row whose text is null or missing as a document with an empty text, as deduplication does.
 
     It applies only to a job that reads an input of the recipe.
+    """
+    prefilter: str = added("")
+    """The condition of a later job's ``where`` block. Rows that are sure to fail it skip the blocks.
+
+    The recipe ``documents`` sets it for ``--where``. The blocks must change no column but the text.
     """
 
     def __post_init__(self) -> None:
@@ -165,6 +170,8 @@ def run(config: PipelineConfig, task: Task) -> None:
     blocks = [_build_block(config, index, task) for index in range(len(config.blocks))]
     if config.language_first:
         _insert_page_language(blocks, config, task)
+    if config.prefilter:
+        blocks.insert(0, Prefilter(WhereConfig(condition=config.prefilter)))
     reader = _resolve_reader(config, task)
     run_blocks(task, blocks, reader=reader, writer=config.writer, selects_rows=config.keep_rows_without_text)
 

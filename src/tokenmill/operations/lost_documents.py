@@ -17,7 +17,9 @@ from tokenmill.executors.run_state import JobStatus
 from tokenmill.operations.funnel import list_configured_blocks
 from tokenmill.operations.language_warnings import refuse_lost_languages
 from tokenmill.operations.report_sections.protection import refuse_unchecked_blocklists, refuse_unchecked_code
+from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.lineage import list_ancestors
 from tokenmill.run_folder.reading import list_originals, read_run
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.task.document_watch import FILE_TYPES_TITLE, LOST_FILES_COUNTER
@@ -80,7 +82,8 @@ def find_loss(status: JobStatus) -> InputError | None:
     }
     try:
         _refuse_unreadable_files(status.name, folder)
-        refuse_missing_columns(report)
+        if not _has_prefiltered_rows(folder):
+            refuse_missing_columns(report)
         refuse_lost_languages(report, [override.key for override in overrides])
         refuse_unchecked_blocklists(report)
         refuse_unchecked_code(report)
@@ -93,6 +96,18 @@ def find_loss(status: JobStatus) -> InputError | None:
             )
         return error
     return None
+
+
+def _has_prefiltered_rows(folder: JobFolder) -> bool:
+    """Return whether an earlier job has dropped rows by this job's condition, and so has seen its columns."""
+    conditions = [block.get("condition") for block in list_configured_blocks(folder.job.config)]
+    if len(conditions) != 1 or not conditions[0]:
+        return False
+    for ancestor in list_ancestors([folder]):
+        if is_job(ancestor.url) and ancestor.job.config.get("prefilter") == conditions[0]:
+            counters = (ancestor.manifest() or {}).get("counters", {})
+            return any(name.startswith("where/dropped/") for name in counters)
+    return False
 
 
 def _refuse_unreadable_files(job: str, folder: JobFolder) -> None:

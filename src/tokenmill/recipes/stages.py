@@ -142,6 +142,14 @@ def _continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
     return continue_earlier_runs(draft)
 
 
+def _add_prefilter(draft: RecipeDraft) -> RecipeDraft:
+    if draft.name != "documents" or not {"clean", "where"} <= draft.jobs.keys():
+        return draft
+    from tokenmill.recipes.corpus.prefilter import add_prefilter
+
+    return add_prefilter(draft)
+
+
 def _add_duplicate_checks(draft: RecipeDraft) -> RecipeDraft:
     if any(draft.is_built_in_for(job, "dedup_filter") for job in draft.jobs):
         from tokenmill.recipes.corpus.duplicate_check import add_duplicate_checks
@@ -221,6 +229,7 @@ FILL_IN_DEFAULTS = LoadingStage(
         prefer_named_question,
         # English keeps the new defaults, so the language is applied after them.
         _apply_language,
+        _add_prefilter,
         # Run folders are replaced by their documents before the next two passes list the inputs.
         use_last_documents,
         list_by_repository,

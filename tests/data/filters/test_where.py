@@ -19,7 +19,7 @@ import pytest
 import tokenmill
 from tokenmill.config.values import build
 from tokenmill.data.document import Document, DocumentWriter
-from tokenmill.data.filters.where import Where, WhereConfig
+from tokenmill.data.filters.where import Prefilter, Where, WhereConfig
 from tokenmill.data.formats.account import Account
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import ConfigError, InputError
@@ -350,3 +350,32 @@ def test_where_condition_syntax_error_is_rejected_with_its_position(
     with pytest.raises(ConfigError, match=f"syntax error at character {position}\\b") as caught:
         build(WhereConfig, {"condition": condition}, "recipe.yaml")
     assert words in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("condition", "text_key", "reason"),
+    [
+        ("score >= 3", "body", "not_met"),
+        ("score >= 3", "meta.note", "not_met"),
+        ("language = 'de' or meta.year > 2020", "body", "not_met"),
+        ("gap > 1", "body", "unknown"),
+        ("score < 3", "body", None),
+        # The cleaning may change or add these columns.
+        ("body = 'schön'", "body", None),
+        ("text = 'schön'", "body", None),
+        ("meta.note = 'schön'", "meta.note", None),
+        ("score >= 3 or language_score > 0.5", "body", None),
+        ("tokenmill_language is not null", "body", None),
+        # The later block reports these mistakes.
+        ("score >= 3 and scroe >= 3", "body", None),
+        ("language > 3", "body", None),
+    ],
+)
+def test_prefilter_drops_only_rows_that_fail_whatever_the_cleaning_does(
+    condition: str, text_key: str, reason: str | None, tmp_path: Path, whole: Whole
+) -> None:
+    row = {"body": "schÃ¶n", "score": 1, "language": "fr", "gap": None, "meta": {"year": 1, "note": "schÃ¶n"}}
+    (tmp_path / "rows.jsonl").write_text(json.dumps(row))
+    reader = ReaderConfig(text_key=text_key)
+    (document,) = read_documents(whole(tmp_path / "rows.jsonl"), reader, Account(keeps_rows=lambda: True))
+    assert Prefilter(WhereConfig(condition=condition)).judge(document) == reason

@@ -12,7 +12,8 @@ import orjson
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.kept_rows import restore_values, spell_cells
-from tokenmill.data.row_layout import RowLayout, find_free_name, list_text_cells
+from tokenmill.data.formats.text_cells import list_text_columns
+from tokenmill.data.row_layout import Pairs, RowLayout, find_free_name, list_text_cells
 
 _ABSENT = object()
 _IN_NULL = object()
@@ -68,9 +69,22 @@ class RowColumns:
             return Cell(value, spelling=spell_cells({column: value}, self._layout)[column])
         return Cell(value, declared_type=declared_type)
 
+    def has_beside_text(self, column: str) -> bool:
+        """Return whether a column or a dotted path is in the user's table, and outside its text columns."""
+        names = _list_other_columns(self._layout.columns, self._layout.places, self._layout.text_from)
+        value = _find_path({name: self._values[name] for name in names if name in self._values}, column)
+        return value is not _ABSENT and value is not _IN_NULL
+
     def list_names(self) -> list[str]:
         """Return the names of the columns and the paths into their objects, for messages."""
         return list(dict.fromkeys([*_list_paths(self._values, _MAX_LISTED_DEPTH), "id", "text", "url"]))
+
+
+@functools.lru_cache(maxsize=256)
+def _list_other_columns(columns: tuple[str, ...], places: Pairs, text_from: tuple[str, ...]) -> list[str]:
+    """Return the columns of a layout that are not its text, nor a part of it."""
+    text_columns = list_text_columns(text_from, columns) + [name for name, place in places if place == "text"]
+    return [name for name in columns if name not in text_columns]
 
 
 def _find_path(value: Any, path: str) -> Any:

@@ -87,7 +87,10 @@ class Where(Filter, takes_batches=True):
         Raises:
             InputError: the row lacks a column, or a cell has the wrong type for its comparison.
         """
-        result = self._evaluate(self._condition, self._read_cells(document), document)
+        return self._judge_cells(self._read_cells(document), document)
+
+    def _judge_cells(self, cells: Mapping[str, Cell], document: Document) -> str | None:
+        result = self._evaluate(self._condition, cells, document)
         if result is None:
             return "unknown"
         return None if result else "not_met"
@@ -169,3 +172,27 @@ class Where(Filter, takes_batches=True):
             fix=f"{advice} to keep the rows without the column, write the condition as "
             f"{shlex.quote(keeping_condition)}; to drop them, as {shlex.quote(dropping_condition)}",
         )
+
+
+class Prefilter(Where, takes_batches=True):
+    """Drops the rows that a ``where`` block is sure to drop after their text has been cleaned.
+
+    All other rows are left to that block: those that lack a column of the condition, have it as their text,
+    or have a cell of the wrong type.
+    """
+
+    def judge(self, document: Document) -> str | None:
+        """Evaluate the condition, if the row has all its columns beside the text."""
+        row = RowColumns(document)
+        if not all(map(row.has_beside_text, self._columns)):
+            return None
+        try:
+            return self._judge_cells(
+                {column: row.find(column) or _NULL for column in self._columns}, document
+            )
+        except InputError:
+            return None
+
+    def judge_row(self, document: Document) -> str | None:
+        """Judge a row with a joined text like any other, since its text is not read."""
+        return self.judge(document)

@@ -4,5 +4,6 @@ language          the option ``language``: language identification and quality r
 english_filters   refuses English filters that would get documents in other languages
 earlier           the input ``earlier``: deduplication against finished runs
 earlier_cleaning  gives a run the PII removal and the evaluation sets of its earlier runs
+prefilter         tests the condition of ``--where`` before the cleaning too
 released_texts    keeps a finished comparison with earlier texts that have been deleted since
 """
