@@ -182,18 +182,23 @@ def write_rows(out: str, rows: Iterable[dict[str, Any]]) -> None:
 
 def examples(out: str, tokenizer_folder: str, path: str) -> None:
     """Write the ids and loss masks of conversations, and print the numbers of tokens and learned tokens."""
-    sys.modules["torch"] = None  # type: ignore[assignment]  # its import would only add seconds and noise
+    # Both libraries would import torch, which only adds seconds and noise.
+    os.environ["USE_TORCH"] = "0"
     import datasets
     import pyarrow.compute as pc
+
+    sys.modules["torch"] = None  # type: ignore[assignment]
     from transformers import PreTrainedTokenizerFast
 
     tokenizer = PreTrainedTokenizerFast.from_pretrained(tokenizer_folder)
-    options = {"return_dict": True, "return_assistant_tokens_mask": True}
+    del sys.modules["torch"]
+    options: dict[str, Any] = {"return_dict": True, "return_assistant_tokens_mask": True}
     options["chat_template"] = Path(tokenizer_folder, "marked.txt").read_text()
     rows = datasets.Dataset.from_json(path, cache_dir=out)
     rows = rows.map(lambda batch: tokenizer.apply_chat_template(batch["messages"], **options), batched=True)
     masks = pc.list_flatten(rows.data["assistant_masks"])
-    print([len(masks), pc.sum(masks).as_py()])
+    # The line break after the last answer is no part of an example.
+    print([len(masks) - len(rows), pc.sum(masks).as_py()])
 
 
 def perplexity(out: str, model_path: str, path: str) -> None:
