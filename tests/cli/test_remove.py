@@ -323,6 +323,17 @@ def test_remove_keeps_the_duplicate_at_another_url_and_lists_files_it_cannot_edi
     assert [each["path"] for each in result["left"]] == ["notes.txt", "chats.jsonl"]
 
 
+def test_remove_and_gc_delete_the_stored_sheet_of_a_workbook(run):
+    sheet = run / "sheets" / f"{'0' * 64}.zst"
+    sheet.parent.mkdir()
+    sheet.write_text(SECRET)
+    remove(run, "--text", SECRET, "--yes")
+    assert not sheet.exists()
+    sheet.write_text(SECRET)
+    invoke("gc", run)
+    assert not sheet.exists()
+
+
 def test_remove_lists_user_added_files_in_formats_that_it_does_not_search(run):
     added = [f"jobs/{folders_of(str(run))['clean'].folder_name}/notes.rst", "mine/notes"]
     added += ["pickles/a-1.items", "rows.xlsx"]

@@ -133,6 +133,7 @@ def run_on_table(name, path, model, language_model, monkeypatch):
     recipe = load_data_jobs(name, path, model, language_model)
     run_dir = f"{path}-run"
     run_recipe(recipe, run_dir, LocalExecutor())
+    assert not list(Path(run_dir).glob("sheets/*"))
     rows = {
         job.name: list(map(restore_row, tokenmill.read_documents(f"{run_dir}:{job.name}.documents")))
         for job in recipe.jobs

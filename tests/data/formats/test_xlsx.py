@@ -155,6 +155,9 @@ def test_xlsx_cells_without_references_and_with_runs_are_read(tmp_path):
     row = b'<row><c t="inlineStr"><is>%s</is></c><c><f>1+1</f><v>2</v></c></row>' % runs
     edit_sheet(path, b"</sheetData>", row + b"</sheetData>")
     assert [(each.text, each.metadata) for each in read(path)] == [("10^6", {"n": 2})]
+    edit_sheet(path, b"<row>", b'<row r="1">')
+    with pytest.raises(InputError, match="the row 1 follows the row 1"):
+        read(path)
 
 
 def test_xlsx_that_could_unpack_beyond_the_limit_is_refused(tmp_path):

@@ -10,6 +10,7 @@ file name, and ``reading`` has the readers' config and shared logic.
 ``lines`` decompresses with ``containers`` and decodes with ``text_encoding``. Web archives pass through
 ``members`` (decompression), ``archives`` (records), ``bodies`` (HTTP) and ``text.encodings`` (charsets).
 ``tables`` writes Parquet and Arrow with ``column_types``. ``pdf`` reads PDF files, alone and in archives.
+``xlsx`` gets its cells from ``sheets`` or ``stored_sheets``, and shares ``table_rows`` with ``csv``.
 ``text_cells`` finds the texts in a row's columns, and ``cell_tree`` divides them among the parts of a row.
 
 >>> from tokenmill.data.formats.reading import find_text

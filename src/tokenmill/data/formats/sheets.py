@@ -84,7 +84,8 @@ def read_sheet(content: bytes, source: ReadContext, max_rows: int | None = None)
         if sheet is None:
             return SheetRows("", [])
         rows = list(itertools.islice(workbook.read_rows(sheet, merged_ranges), max_rows))
-        rows.sort(key=lambda row: row.number)
+        if len(rows) != max_rows:
+            workbook.check_strings()
         if merged_ranges:
             rows = list(_fill_merged(rows, map(_parse_range, merged_ranges)))
     return SheetRows(sheet.name, rows)

@@ -66,21 +66,31 @@ def read_sheet_once(content: bytes, source: ReadContext) -> SheetRows:
 
 
 def _encode(sheet: SheetRows) -> bytes:
-    """Return a sheet as compressed JSON, with the columns and formats that rows share stored only once."""
+    """Return a sheet as compressed JSON, in which rows refer to their texts and their shape by index.
+
+    A workbook stores a repeated text once, so its rows can hold far more bytes than the file unpacks to.
+    """
     shapes: dict[tuple[tuple[int, ...], tuple[str, ...]], int] = {}
+    texts: dict[str, int] = {}
     rows = [
-        (row.number, shapes.setdefault((row.columns, row.formats), len(shapes)), row.texts)
+        (
+            row.number,
+            shapes.setdefault((row.columns, row.formats), len(shapes)),
+            *[texts.setdefault(text, len(texts)) for text in row.texts],
+        )
         for row in sheet.rows
     ]
     compressor = zstandard.ZstdCompressor(level=1, write_checksum=True)
-    return compressor.compress(orjson.dumps([sheet.name, list(shapes), rows]))
+    return compressor.compress(orjson.dumps([sheet.name, list(shapes), list(texts), rows]))
 
 
 def _load(url: str) -> SheetRows | None:
     """Return a stored sheet, or None if it is missing or damaged."""
     try:
-        name, stored_shapes, rows = orjson.loads(zstandard.decompress(storage.read_bytes(url)))
+        name, stored_shapes, texts, rows = orjson.loads(zstandard.decompress(storage.read_bytes(url)))
     except (InputError, zstandard.ZstdError):
         return None
     shapes = [(tuple(columns), tuple(formats)) for columns, formats in stored_shapes]
-    return SheetRows(name, [SheetRow(number, *shapes[shape], texts) for number, shape, texts in rows])
+    for index, (number, shape, *text_indices) in enumerate(rows):  # in place, to save memory
+        rows[index] = SheetRow(number, *shapes[shape], tuple(map(texts.__getitem__, text_indices)))
+    return SheetRows(name, rows)

@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 from tokenmill.base.extras import optional
 from tokenmill.data.document import Document
-from tokenmill.data.extraction.office.workbook import ERROR, UNCOMPUTED, SheetRow
+from tokenmill.data.extraction.office.workbook import EMPTY_RESULT, ERROR, UNCOMPUTED, SheetRow
 from tokenmill.data.formats.columns import has_text
 from tokenmill.data.formats.csv_header import MAX_TITLE_LINES, TableHeader, find_header
 from tokenmill.data.formats.reading import ReadContext
@@ -187,7 +187,7 @@ def _build_documents(
         number_formats = tuple(
             (builder.names[column], formats[index])
             for column, index in sorted(index_by_column.items())
-            if formats[index] not in ("", ERROR)
+            if formats[index] not in ("", EMPTY_RESULT, ERROR)
         )
         indices = [index_by_column.get(column, -1) for column in all_columns]
         return [builder.names[column] for column in all_columns], indices, number_formats

@@ -18,7 +18,7 @@ from tokenmill.data.extraction.office.markup import write_html
 from tokenmill.data.extraction.office.package import check_package
 from tokenmill.data.extraction.office.prepare import prepare_package, prepare_rtf
 from tokenmill.data.extraction.office.text_boxes import write_text_boxes
-from tokenmill.data.extraction.office.workbook import Sheet, Workbook
+from tokenmill.data.extraction.office.workbook import EMPTY_RESULT, UNCOMPUTED, Sheet, Workbook
 from tokenmill.data.text.encodings import decode_html
 from tokenmill.data.text.html_detection import is_html
 
@@ -108,10 +108,10 @@ def _write_large_workbook(data: bytes) -> str:
 
 def _read_texts(workbook: Workbook, sheet: Sheet) -> list[dict[int, str]]:
     """Return the non-empty rows of a sheet. A row maps column numbers to the texts of its cells."""
-    rows = (
-        {column: text for column, text in zip(row.columns, row.texts, strict=True) if text}
-        for row in workbook.read_rows(sheet)
-    )
+    rows = []
+    for row in workbook.read_rows(sheet):
+        cells = zip(row.columns, row.formats, row.texts, strict=True)
+        rows.append({column: text for column, mark, text in cells if mark not in (EMPTY_RESULT, UNCOMPUTED)})
     return list(filter(None, rows))
 
 

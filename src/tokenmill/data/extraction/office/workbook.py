@@ -20,13 +20,18 @@ from xml.parsers import expat
 from tokenmill.base.extras import optional
 from tokenmill.data.extraction.office.cells import format_date, format_number, format_raised, unescape_text
 
-# The next two values stand in for a cell's number format. XML has no NUL, so no real format equals them.
+# The next three values stand in for a cell's number format. XML has no NUL, so no real format equals them.
 ERROR = "\0error"
 """Marks a cell whose text is an error value, such as ``#REF!``."""
 UNCOMPUTED = "\0uncomputed"
 """Marks a cell with a formula that has no saved value."""
+EMPTY_RESULT = "\0empty"
+"""Marks a cell with a formula whose saved value is an empty text."""
 _GENERAL = "General"
+_MAX_ROW_NUMBER = 2**31
+"""Excel has fewer rows, but not every program keeps to its limit."""
 _PROLOG_BYTES = 1024
+_Shape = tuple[tuple[int, ...], tuple[str, ...]]
 
 
 class SheetRow(NamedTuple):
@@ -37,7 +42,7 @@ class SheetRow(NamedTuple):
     columns: tuple[int, ...]
     """The column of each cell, counted from 0."""
     formats: tuple[str, ...]
-    """The number format of each cell, ``ERROR`` or ``UNCOMPUTED``. A text cell has ""."""
+    """The number format of each cell, or a mark such as ``ERROR``. A text cell has ""."""
     texts: Sequence[str]
 
 
@@ -85,17 +90,26 @@ class Workbook:
         """
         row_tag = f"{self._namespace}row"
         merged_tag = f"{self._namespace}mergeCell"
-        share = functools.cache(tuple)  # most rows have the same columns and formats
-        number = 0
+        shapes: dict[_Shape, _Shape] = {}  # most rows can share their columns and formats
+        number = last_number = 0
         for _, element in self._parse(sheet.member):
             if element.tag == row_tag:
                 number = int(float(element.get("r", number + 1)))
                 columns, formats, texts = self._read_cells(element)
                 element.clear()
-                if texts:
-                    yield SheetRow(number, share(tuple(columns)), share(tuple(formats)), tuple(texts))
+                if not texts:
+                    continue
+                if not last_number < number <= _MAX_ROW_NUMBER:
+                    raise ValueError(f"the row {number} follows the row {last_number}")
+                last_number = number
+                shape = (tuple(columns), tuple(formats))
+                yield SheetRow(number, *shapes.setdefault(shape, shape), tuple(texts))
             elif element.tag == merged_tag and merged_ranges is not None:
                 merged_ranges.append(element.attrib["ref"])
+
+    def check_strings(self) -> None:
+        """Read the shared strings that no cell has needed yet, since their checksum is tested at the end."""
+        self._strings += self._unread_strings
 
     def _read_cells(self, row: Element) -> tuple[list[int], list[str], list[str]]:
         """Return the columns, formats and texts of a row's cells, without those that have only a style."""
@@ -121,8 +135,8 @@ class Workbook:
             elif value:
                 text, number_format = self._format_value(value, kind, cell.get("s") or "0")
             elif cell.find(f"{self._namespace}f") is not None:
-                text = ""  # a formula of the kind "str" has given an empty text
-                number_format = UNCOMPUTED if kind == "n" else ""
+                text = ""
+                number_format = UNCOMPUTED if kind == "n" else EMPTY_RESULT
             else:
                 continue
             columns.append(column)
@@ -160,6 +174,8 @@ class Workbook:
 
     def _read_shared_strings(self, member: str) -> Iterator[str]:
         """Yield the table of strings that the cells of all sheets refer to by index."""
+        if member.lower() not in self._members:
+            return
         string_tag = f"{self._namespace}si"
         for _, element in self._parse(member):
             if element.tag == string_tag:
@@ -188,7 +204,7 @@ class Workbook:
         return relations
 
     def _read_tree(self, member: str) -> Element:
-        *_, (_, root) = self._parse(member)
+        _, root = list(self._parse(member))[-1]  # the root ends last
         return root
 
     def _parse(self, member: str) -> Iterator[tuple[str, Element]]:
