@@ -69,7 +69,7 @@ def compare_texts(recipe: str, length: str, ending: str) -> Workload:
 
 def compare_crawl(own: Side, num_pages: int, **fields: Any) -> Workload:
     """Return a row against datatrove, which keeps slightly different texts with its older trafilatura."""
-    fields = {"agree": within(0.1), "peer": "datatrove", "max_mb": MAX_PROCESS_MB} | fields
+    fields = {"agree": within(0.1), "peer": "datatrove", "max_mb": MAX_PROCESS_MB, **fields}
     return Workload(
         own, data.datatrove_crawl, "FineWeb's steps in datatrove", Sizes(10, num_pages, "pages"), **fields
     )
