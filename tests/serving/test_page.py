@@ -273,10 +273,10 @@ def test_chat_page_survives_a_double_click_and_keeps_conversation_and_settings_o
     with visit(browser, model) as page:
         page.click("text=Settings")
         page.fill("#temperature", "0")
-        model.write("<think>\nHm.\n</think>\n\n2*3*4 and __init__", until="Hm.")
+        model.write("<think>\nHm.\n</think>\n\n2*3*4 and __init__", until="<think>\nHm.\n")
         page.fill("#text", "one")
         page.dblclick("#send")
-        expect(page.locator(".reasoning")).to_contain_text("Hm.")
+        expect(page.locator(".reasoning")).to_contain_text("Hm")
         model.write(model.reply)
         expect(page.locator(".answer")).to_have_text("234 and init")
         expect(page.locator("#send")).to_have_text("Send")

@@ -353,8 +353,9 @@ def test_running_time_is_that_of_the_shard_and_not_of_its_worker(browser, tmp_pa
     (tmp_path / "driver.json").write_text(json.dumps(driver))
     ledgers.attempt(folder, 4, "one-4", "running", started=time.time() - 60)
     heartbeat = {"task": 0, "pid": 4, "state": "working", "shard": 3, "seconds": 8, "uptime_seconds": 7200}
-    folder.write_heartbeat("one", heartbeat)
-    query = {"run": tmp_path.name, "view": "jobs", "job": "map", "shard": 4}
+    folder.write_heartbeat("one", heartbeat | {"number": 1, "process_started": "", "machine": "other:1"})
+    folder.lease("one", 4, {"task": 0})
+    query = {"run": tmp_path.name, "view": "jobs", "job": "map"}
     with running_ui(tmp_path) as (address, _), visit(browser, address, **query) as page:
         settle(page)
         assert re.search(r"has been running since .* \(\d min", page.inner_text("#view"))

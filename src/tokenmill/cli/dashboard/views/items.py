@@ -3,7 +3,7 @@
 import json
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tokenmill import storage
@@ -39,7 +39,7 @@ class _ItemPosition(NamedTuple):
 def render(run: OpenRun, query: Query) -> list[Html]:
     """Return a task's metrics and a page of its items. For a group of tasks, list its members instead."""
     models = find_scored_models(run)
-    job = query.choice("job", dict.fromkeys(model.job for model in models))
+    job = _choose_job(run, [model.job for model in models], query)
     by_name = {model.name: model for model in models if model.job == job}
     model = by_name[query.choice("model", by_name)]
     entries = model.entries
@@ -57,6 +57,13 @@ def render(run: OpenRun, query: Query) -> list[Html]:
         return [summary, section("Tasks", table(["task", "score"], rows))]
     version = (query.address(), run.now.stage(job))
     return [summary, run.remember("page of items", version, lambda: _render_items(model, task, query))]
+
+
+def _choose_job(run: OpenRun, jobs: Sequence[str], query: Query) -> str:
+    """Return the one of ``jobs`` that the query names. A job that merges one shard stands for its parent."""
+    wanted = query.text("job")
+    lineage = run.now.lineage(wanted) if wanted in run.now.jobs else []
+    return next((job for job in lineage if job in jobs), "") or query.choice("job", dict.fromkeys(jobs))
 
 
 def _render_items(model: ScoredModel, task: str, query: Query) -> Html:

@@ -6,9 +6,10 @@ curves and items views reuse its helpers.
 """
 
 import functools
+import itertools
 import shlex
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -59,6 +60,11 @@ class ScoredModel:
     def entries(self) -> Mapping[str, Any]:
         """The results of the model's tasks and task groups, by name."""
         return {**self.results["tasks"], **self.results["groups"]}
+
+    @property
+    def digest(self) -> str:
+        """The checksum of the scored checkpoint's index. Empty if the model was not a checkpoint."""
+        return self.results["model"].get("digest") or ""
 
     @functools.cached_property
     def primary_scores(self) -> list[MeasuredScore]:
@@ -167,15 +173,23 @@ def main_score(entry: Mapping[str, Any]) -> dict[str, Any]:
 def render_score_table(catalog: RunCatalog, runs: Sequence[OpenRun]) -> Html:
     """Render the table of scores by model and benchmark, or nothing if there are no results."""
     index = catalog.index_scores()
+    shown_runs = {run.name for run in runs}
     rows = []
     for run in runs:
         prefix = run.name if len(runs) > 1 else ""
-        rows += _list_own_rows(run, prefix)
+        scored_models = find_scored_models(run)
+        rows += _list_own_rows(scored_models, prefix)
+        # Another run may have scored the same weights with the same result, which is shown only once.
+        own_scores = {(model.digest, score) for model in scored_models for score in model.primary_scores}
         models = catalog.trained_models(run.name)
         for model in models:
-            label = label_of(prefix, model.job if len(models) > 1 else "")
-            scores = [found for measured in index.find(model.weights).values() for found in measured]
-            rows += _list_other_rows(scores, label, {shown.name for shown in runs})
+            other_scores = [
+                found
+                for found in itertools.chain.from_iterable(index.find(model.weights).values())
+                if found.origin.run not in shown_runs
+                and (found.origin.stored.digest, found.score) not in own_scores
+            ]
+            rows += _list_other_rows(other_scores, label_of(prefix, model.job if len(models) > 1 else ""))
     titles = title_measures(dict.fromkeys(measure for row in rows for measure in row.cells))
     if not titles:
         return join()
@@ -192,9 +206,8 @@ def render_score_table(catalog: RunCatalog, runs: Sequence[OpenRun]) -> Html:
     return section("Scores", table(head, lines, "scores"), note(remark), origin)
 
 
-def _list_own_rows(run: OpenRun, prefix: str) -> list[_ScoreRow]:
+def _list_own_rows(models: Sequence[ScoredModel], prefix: str) -> list[_ScoreRow]:
     """Return a row for each result that a run holds. Its label begins with ``prefix``."""
-    models = find_scored_models(run)
     rows = []
     for model, name in zip(models, label_models(models), strict=True):
         row = _ScoreRow(label=label_of(prefix, name))
@@ -204,16 +217,14 @@ def _list_own_rows(run: OpenRun, prefix: str) -> list[_ScoreRow]:
     return rows
 
 
-def _list_other_rows(
-    scores: Sequence[FoundScore], label: str, shown_runs: Collection[str]
-) -> list[_ScoreRow]:
+def _list_other_rows(scores: Sequence[FoundScore], label: str) -> list[_ScoreRow]:
     """Return the rows for a model's scores from runs that are not shown, with the final weights first.
 
     Scores of the same weights share a row, unless it already has a score of their measure.
     """
     rows: list[_ScoreRow] = []
     for found in sorted(scores, key=lambda found: (bool(found.mark), found.origin.stored.step or 0)):
-        if not found.score.is_primary or found.origin.run in shown_runs:
+        if not found.score.is_primary:
             continue
         measure = found.score.measure
         row_label = label_of(label, found.mark) or "result"
