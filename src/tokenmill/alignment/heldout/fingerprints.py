@@ -61,7 +61,6 @@ Brackets and operators carry meaning, and Chinese and Japanese have no spaces be
 # A word is a run of letters, a number, one of ``_SINGLES``, or - * / before a number or a bracket.
 _WORD = re.compile(rf"[^\s\d{_PUNCTUATION}{_SINGLES}]+|\d+(?:\.\d+)?|[{_SINGLES}]|[-*/](?=\s*[\d(])")
 _FIGURE = re.compile(r"[-+*/=<>^%\d]")
-_APOSTROPHE = re.compile(r"['\u2019]")
 
 
 class RowQuestion(NamedTuple):
@@ -89,7 +88,8 @@ class RowQuestion(NamedTuple):
 
 def split_words(text: str) -> list[str]:
     """Return the words, numbers and operators of a text, in lower case."""
-    return _WORD.findall(_APOSTROPHE.sub("", unicodedata.normalize("NFKC", text).casefold()))
+    folded = unicodedata.normalize("NFKC", text).casefold()
+    return _WORD.findall(folded.replace("'", "").replace("\u2019", ""))
 
 
 def sample_questions(questions: Iterable[RowQuestion]) -> Array:
@@ -140,14 +140,15 @@ def take_fingerprints(questions: Iterable[tuple[RowQuestion, bool]], counts: Arr
     table = array("Q")
     for question, is_given in questions:
         words = [] if question.is_exact else split_words(question.first)
-        first_hash = _hash_words(words) if words else question.rank
+        rank = question.rank
+        first_hash = _hash_words(words) if words else rank
         question_hash = first_hash
         if question.later or question.system:
             later_words = split_words(question.later)
             question_hash = _hash_words([*split_words(question.system), str(first_hash), *later_words])
             words += later_words
         answer_hash = _hash(question.answer)
-        table.extend((question.spelling, question_hash, first_hash, answer_hash, question.rank, is_given))
+        table.extend((question.spelling, question_hash, first_hash, answer_hash, rank, is_given))
         table.frombytes(signer.sign(words[:_MAX_WORDS] or [str(question_hash)]))
     return np.asarray(table, np.uint64).reshape(-1, NUM_COLUMNS)
 
@@ -207,9 +208,12 @@ def _hash_pieces(words: list[str]) -> Array:
     All numbers and operators together count as one word, since a single other digit makes another
     calculation.
     """
-    pieces = b"".join(map(_cut_word, set(itertools.filterfalse(_FIGURE.match, words))))
-    if figures := " ".join(filter(_FIGURE.match, words)):
-        pieces += hashlib.sha256(figures.encode()).digest()
+    distinct_words = set(words)
+    figures = set(filter(_FIGURE.match, itertools.filterfalse(str.isalpha, distinct_words)))
+    pieces = b"".join(map(_cut_word, distinct_words - figures))
+    if figures:
+        calculation = " ".join(filter(figures.__contains__, words))
+        pieces += hashlib.sha256(calculation.encode()).digest()
     return np.frombuffer(pieces, "<u4").astype(np.uint64)
 
 
@@ -224,7 +228,8 @@ def _cut_word(word: str) -> bytes:
 
 def _hash_phrases(words: list[str]) -> Array:
     """Return a hash for each run of ``_PHRASE_WORDS`` consecutive words."""
-    hashes = np.array([zlib.crc32(word.encode(errors="replace")) for word in words], np.uint64)
+    encoded_words = " ".join(words).encode(errors="replace").split()
+    hashes = np.fromiter(map(zlib.crc32, encoded_words), np.uint64, len(words))
     count = max(0, len(words) - _PHRASE_WORDS + 1)
     return mix_hashes([hashes[start : start + count] for start in range(_PHRASE_WORDS)])
 

@@ -104,6 +104,8 @@ class Message:
         """
         if isinstance(value, Message):
             return value
+        if is_plain_message(value):
+            return cls(value["role"], value["content"])
         fields = _fields(value, unused)
         role = _ALIASES.get(fields["role"], fields["role"])
         if role not in ROLES and not any_role:
@@ -123,13 +125,16 @@ class Message:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the message in TRL's form. Empty fields other than the content are left out."""
-        optional_fields = {
-            "reasoning_content": self.reasoning,
-            "tool_calls": [call.as_dict() for call in self.tool_calls],
-            "tool_call_id": self.tool_call_id,
-            "name": self.name,
-        }
-        return {"role": self.role, "content": self.content} | {k: v for k, v in optional_fields.items() if v}
+        fields: dict[str, Any] = {"role": self.role, "content": self.content}
+        if self.reasoning:
+            fields["reasoning_content"] = self.reasoning
+        if self.tool_calls:
+            fields["tool_calls"] = [call.as_dict() for call in self.tool_calls]
+        if self.tool_call_id:
+            fields["tool_call_id"] = self.tool_call_id
+        if self.name:
+            fields["name"] = self.name
+        return fields
 
 
 @dataclass(frozen=True)
@@ -172,7 +177,20 @@ class Chat:
 
     def first(self, count: int) -> "Chat":
         """Return the conversation cut to ``messages[:count]``. The count may be negative."""
-        return replace(self, messages=self.messages[:count])
+        return Chat(self.messages[:count], self.tools, self.options)
+
+
+def is_plain_message(value: Any) -> bool:
+    """Return whether a value is a user's or assistant's text and nothing else, which needs no conversion.
+
+    Nearly all messages of a dataset are, and each is read several times.
+    """
+    return (
+        type(value) is dict
+        and len(value) == 2
+        and value.get("role") in ("user", "assistant")
+        and type(value.get("content")) is str
+    )
 
 
 def short_id(text: str) -> str:
@@ -189,19 +207,25 @@ def linked(messages: Sequence[Message], *, is_strict: bool = False) -> list[Mess
     """
     linked_messages: list[Message] = []
     waiting: list[tuple[str, ToolCall]] = []  # the unanswered calls, each with its original id
-    has_call_in_text = False
+    answer = ""  # the content of the assistant message that the next results follow
     for index, message in enumerate(messages):
         if message.role != "tool":
+            answer = message.content if message.role == "assistant" else ""
+        if message.role != "tool" and not message.tool_calls:
+            waiting = []
+            linked_messages.append(message)
+        elif message.role != "tool":
             calls = [
                 replace(call, id=call.id or short_id(f"{index}/{number}"))
                 for number, call in enumerate(message.tool_calls)
             ]
             waiting = [(original.id, call) for original, call in zip(message.tool_calls, calls, strict=True)]
-            has_call_in_text = message.role == "assistant" and bool(_CALL_IN_TEXT.search(message.content))
-            linked_messages.append(replace(message, tool_calls=tuple(calls)) if calls else message)
+            linked_messages.append(replace(message, tool_calls=tuple(calls)))
         elif call := _take_call(waiting, message):
             linked_messages.append(replace(message, tool_call_id=call.id, name=message.name or call.name))
-        elif has_call_in_text or not is_strict:  # the call may be written in the assistant's content
+        elif not is_strict or _CALL_IN_TEXT.search(
+            answer
+        ):  # the call may be written in the assistant's content
             linked_messages.append(message)
         else:
             got = f"tool_call_id {message.tool_call_id!r}" if message.tool_call_id else "no unanswered call"

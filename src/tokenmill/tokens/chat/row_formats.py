@@ -27,7 +27,7 @@ from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import FormatError, InputError
-from tokenmill.tokens.chat.messages import ChatError, Message
+from tokenmill.tokens.chat.messages import ChatError, Message, is_plain_message
 
 Row = Mapping[str, Any]
 Content = str | list[dict[str, Any]]
@@ -134,6 +134,8 @@ class PublishedRow:
 
     def _find(self, standard: str) -> str:
         """Choose among the row's columns that ``NAMES`` lists for a standard name."""
+        if self._columns.keys().isdisjoint(NAMES[standard]):
+            return ""
         candidates = [self._columns[name] for name in NAMES[standard] if name in self._columns]
         if standard == "messages":  # a column such as "conversation" may hold only a title or an id
             candidates = [name for name in candidates if name == standard or _is_messages(self._row[name])]
@@ -288,6 +290,9 @@ class PublishedRow:
 
     def _message(self, value: Any) -> dict[str, Any]:
         """Convert a message of any supported dataset format to OpenAI's form."""
+        if is_plain_message(value):
+            self._texts.append(value["content"])
+            return {"role": value["role"], "content": value["content"]}
         if not isinstance(value, dict):
             raise RowError("wrong_type", f"a message needs a role and a content: {value!r:.80}")
         fields = {key: item for key, item in value.items() if item is not None}
@@ -442,10 +447,10 @@ def _merge_tool_messages(messages: list[dict[str, Any]]) -> list[dict[str, Any]]
     """
     merged: list[dict[str, Any]] = []
     for message in messages:
-        has_only_calls = message.keys() == {"role", "content", "tool_calls"} and not message["content"]
+        has_only_calls = not message["content"] and message.keys() == {"role", "content", "tool_calls"}
         if has_only_calls and merged and merged[-1]["role"] == "assistant" and "weight" not in merged[-1]:
             merged[-1]["tool_calls"] = [*merged[-1].get("tool_calls", ()), *message["tool_calls"]]
-        elif merged and all(_is_tool_response_text(turn) for turn in (merged[-1], message)):
+        elif merged and _is_tool_response_text(message) and _is_tool_response_text(merged[-1]):
             merged[-1]["content"] += "\n" + message["content"]
         else:
             merged.append(message)

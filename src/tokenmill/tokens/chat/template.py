@@ -86,7 +86,8 @@ class ChatEncoder:
         self._special_tokens = {token_id: token for token_id, token in added_tokens.items() if token.special}
         # Match the longest tokens first, because a token may contain another one.
         texts = sorted((token.content for token in self._special_tokens.values()), key=len, reverse=True)
-        self._special_texts = re.compile("|".join(map(re.escape, texts)) or "(?!)")
+        self._special_texts = re.compile(f"({'|'.join(map(re.escape, texts)) or '(?!)'})")
+        self._control_of = {text: _placeholder(_CONTROL, self.added[text]) for text in texts}
         numbers = "|".join(map(str, self._special_tokens)) or "(?!)"
         self._placeholders = re.compile(f"{_CONTROL}({numbers}){_CONTROL}")
         self._stripping_ids = {
@@ -155,11 +156,15 @@ class ChatEncoder:
     def _finish(self, output: str) -> str:
         """Turn a template's special tokens into placeholders, and restore those of the messages as text."""
         text = self.control(output)
+        if _LITERAL not in text and "\\ufdd0" not in text:  # much faster than the pattern
+            return text
         return _ESCAPED.sub(lambda match: self._text_of.get(int(match[2]), match[0]), text)
 
     def control(self, text: str) -> str:
         """Replace the special tokens in a text with placeholders that ``ids`` encodes as those tokens."""
-        return self._special_texts.sub(lambda match: _placeholder(_CONTROL, self.added[match[0]]), text)
+        parts = self._special_texts.split(text)
+        parts[1::2] = [self._control_of[token] for token in parts[1::2]]
+        return "".join(parts)
 
     def plain(self, text: str) -> str:
         """Replace the placeholders in a rendered text with the text of their special tokens."""
@@ -188,7 +193,7 @@ class ChatEncoder:
 
         Returns None if plain text has given a special id too, such as that of the unknown token.
         """
-        indices = [index for index, token_id in enumerate(ids) if token_id in self._special_tokens]
+        indices = list(itertools.compress(itertools.count(), map(self._special_tokens.__contains__, ids)))
         matches = list(self._placeholders.finditer(text))
         if len(indices) != len(matches):
             return None
@@ -227,7 +232,10 @@ class ChatEncoder:
             raise InputError(
                 "a message contains a reserved Unicode noncharacter", where="prompts", got=value[:80]
             )
-        return self._special_texts.sub(lambda match: _placeholder(_LITERAL, self.added[match[0]]), value)
+        return self._special_texts.sub(self._hide, value)
+
+    def _hide(self, special_token: re.Match[str]) -> str:
+        return _placeholder(_LITERAL, self.added[special_token[0]])
 
     def _apply(self, source: str, variables: Mapping[str, Any]) -> str:
         return self._run(_compile_template(source), variables)

@@ -12,6 +12,7 @@ Rendering each turn anew takes a time that is quadratic in the number of turns. 
 import bisect
 import functools
 import itertools
+import operator
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -211,8 +212,8 @@ def answer_text(tokenizer: Tokenizer, chat: Chat) -> str:
 
 def num_shared(one: Sequence[Any], other: Sequence[Any]) -> int:
     """Return the length of the common prefix of two sequences."""
-    length = min(len(one), len(other))
-    return next((index for index in range(length) if one[index] != other[index]), length)
+    differences = itertools.compress(itertools.count(), map(operator.ne, one, other))
+    return next(differences, min(len(one), len(other)))
 
 
 def _locate_turns(
@@ -235,7 +236,7 @@ def _locate_turns(
     special_ends = [end for _, _, end in specials]
     end_by_index = {index: end for index, _, end in specials}
     stop_ids = set(tokenizer.special.stop_ids)
-    stops = [index for index, token_id in enumerate(ids) if token_id in stop_ids]
+    stops = [index for index in end_by_index if ids[index] in stop_ids]
     marks = reasoning_marks(tokenizer.special.chat_template)
 
     spans = {}
@@ -261,7 +262,8 @@ def _locate_turns(
         # Up to its stop token, the answer must be written as it is when no message follows.
         stop = stops[num_earlier_stops]
         offset, answer = finished
-        if stop > start and stop in end_by_index and answer.startswith(text[offset : end_by_index[stop]]):
+        is_first_stop = stop_ids.isdisjoint(ids[start:stop])  # a stop token need not be a special token
+        if stop > start and is_first_stop and answer.startswith(text[offset : end_by_index[stop]]):
             spans[place] = range(start, stop + 1)
     return ids, spans
 
