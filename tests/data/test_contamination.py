@@ -1,6 +1,7 @@
 """Contamination is scored for each item: what is found, what is not, and the jobs around the matcher."""
 
 import hashlib
+import itertools
 import json
 import random
 from collections import Counter
@@ -111,6 +112,7 @@ MINIMUM = (
     "Let x, y and z be positive real numbers such that {}. Find the smallest value of x^4 + 4y^2 + 4z^4."
 ).format
 RATIO = (
+    "def divide_first_even_by_last(row): row = [int(el) for el in row if el is not None]; "
     "first = next((el for el in row if el % 2 == 0), -1); last = max(row); return round(first {} last, 2)"
 ).format
 
@@ -127,6 +129,55 @@ def test_other_numbers_make_a_copy_and_another_formula_does_not(row, copy, other
     index = index_rows([row])
     assert find_ids(index, copy) == ["row 1"]
     assert find_ids(index, other) == []
+
+
+SEARCH = (
+    "def find(row, key): low = 0; high = len(row) - 1; found = -1; while low <= high: mid = (low + high) / 2;"
+    " if row[mid] > key: high = mid - 1; elif row[mid] < key: low = mid + 1; else: found = mid; {};"
+    " return found"
+).format
+SPREAD = "def spread(pairs): gaps = [abs(b - a) for a, b in pairs if a]; gap = {}(gaps); return gap".format
+TASK = "Write a function that will {} all the numbers in a list, and then divide by the length of it.".format
+
+
+@pytest.mark.parametrize(
+    ("column", "text", "copy", "sibling"),
+    [
+        (
+            "answer",
+            SEARCH("low = mid + 1"),
+            SEARCH("low = mid + 1").replace("key", "x"),
+            SEARCH("low = mid - 1"),
+        ),
+        ("answer", SEARCH("low = mid + 1"), SEARCH("low = mid + 1").replace("/", "div"), SEARCH("low = mid")),
+        ("answer", SPREAD("max"), SPREAD("max").replace(";", "\n"), SPREAD("min")),
+        ("question", TASK("add"), TASK("add").replace("a func", "a Python func"), TASK("multiply")),
+    ],
+    ids=["other-sign", "omitted-operator", "short-code", "short-task"],
+)
+def test_copy_is_found_and_a_sibling_task_is_not(column, text, copy, sibling):
+    index = index_rows([{"question": "Do it.", column: text}])
+    assert find_ids(index, copy) == ["row 1"]
+    assert find_ids(index, sibling) == []
+
+
+def test_variation_of_other_items_is_found_with_other_names_and_numbers():
+    story = "On Monday {} picked {} pears, {} plums and {} figs in the garden behind the school. {}".format
+    pairs = itertools.permutations(("pears", "plums", "figs"), 2)
+    questions = [
+        f"How many {word} {a} than {b} did she pick?" for a, b in pairs for word in ("more", "fewer")
+    ]
+    rows = [{"id": question, "question": story("Ann", 7, 5, 3, question)} for question in questions]
+    index = index_rows([*rows, *({"question": BAKER(number, 3)} for number in range(120))])
+    assert find_ids(index, story("Eve", 8, 6, 4, questions[0])) == [questions[0]]
+    assert find_ids(index, story("Ann", 7, 5, 3, "What did they all weigh?")) == []
+
+
+def test_long_template_with_other_numbers_is_another_problem_even_in_a_large_set():
+    rows = [{"question": LONG.replace("12", str(number))} for number in range(20, 30)]
+    index = index_rows([*rows, *({"question": BAKER(number, 3)} for number in range(120))])
+    assert find_ids(index, rows[0]["question"]) == ["row 1"]
+    assert find_ids(index, LONG) == []
 
 
 def test_only_an_item_that_is_too_short_cannot_be_found(index):
@@ -241,6 +292,8 @@ def test_question_that_leaks_often_without_its_instruction_is_no_boilerplate(cop
         ({"pair": {"source": LONG, "lang": "en"}}, ("row 3", LONG, ())),
         ({"source": "q", "target": "a", "lang": "en"}, ("row 3", "q", ("a",))),
         ({"text": "q", "source": "a web forum", "label": "billing"}, ("row 3", "q", ("billing",))),
+        ({"code": "q", "input": "[1]", "output": "a"}, ("row 3", "q", ("a", "[1]", "[1] == a"))),
+        ({"input": "q", "code": "a", "target": 4}, ("row 3", "q", ("a", "4"))),
         ({"text": "q", "label": "1"}, ("row 3", "q", ())),
         ({"instruction": "q", "input": "more", "output": "a"}, ("row 3", "q\nmore", ("a",))),
         (

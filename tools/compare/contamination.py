@@ -5,10 +5,10 @@
 
 Each benchmark has an index of its own, built from its file without any option. A planted item counts as found
 if its document is dropped. The other problems are those of the training set, except any that have the same
-question as a test item. Each second row of the test set is also left out of a second index, and these rows
-stand for the training set where there is none. datatrove runs with its default 12-grams, and with
-`find_query_ngrams`, without which it does not look for questions. The thresholds were chosen on GSM8K,
-TruthfulQA and MATH-500.
+question as a test item. MBPP's training set also repeats test tasks in other words, so its figure is printed
+with and without those of `MBPP_REPEATS`. Each second row of the test set is also left out of a second index,
+and these rows stand for the training set where there is none. datatrove runs with its default 12-grams, and
+with `find_query_ngrams`, without which it does not look for questions.
 
 The folder takes these files from GitHub:
 
@@ -22,6 +22,10 @@ The folder takes these files from GitHub:
     math_train.jsonl                 sangsq/RL-power-sampling: data/math/train.jsonl, a copy of MATH's
     NAME_train.json                  AGI-Edgerunners/LLM-Adapters: dataset/NAME/train.json, for ARC-Easy,
                                      ARC-Challenge, hellaswag, openbookqa, piqa, social_i_qa and winogrande
+    cruxeval.jsonl                   facebookresearch/cruxeval
+    NQ-open.{dev,train}.jsonl        google-research-datasets/natural-questions
+    logical_deduction_five_objects.json
+                                     suzgunmirac/BIG-Bench-Hard
 """
 
 import csv
@@ -33,7 +37,7 @@ import re
 import sys
 import textwrap
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -61,12 +65,30 @@ LIMITS: dict[str, dict[str, Any]] = {
     "25 words, with other names and numbers": {"at_least": 90},
     "answer of 20 words, alone": {"at_least": 90},
     "training set": {"at_most": 1},
+    "training set, with its repeats of test items": {},
     "other half of the test set": {"at_most": 1},
     "real documents": {"at_most": 0.1},
 }
 """The share of each kind of document that may or must be dropped, in percent."""
 FILLERS = ("really", "also", "then", "indeed", "just", "basically", "now", "quite")
 NAMES = ("Olu", "Marek", "Priya", "Ingrid", "Tomas", "Keiko", "Farid", "Noor")
+MBPP_REPEATS = {
+    538: 310,
+    584: 440,
+    608: 67,
+    649: 170,
+    653: 174,
+    673: 439,
+    841: 296,
+    842: 29,
+    896: 487,
+    922: 415,
+    928: 427,
+}
+"""The test task that a training task repeats, by their ids.
+
+The list is model-labelled. Only tasks that resemble a test task were read, so there may be further repeats.
+"""
 
 
 @dataclass(frozen=True)
@@ -81,6 +103,8 @@ class Benchmark:
     """Returns the question and the answer of a training row, if its columns differ from a test row's."""
     is_test: Callable[[Record], bool] = lambda _: True
     """For a file that holds the training set too."""
+    repeats: Collection[int] = ()
+    """The ``task_id`` of each training row that is a test problem in other words."""
     characters_per_word: float = 0
     """For a script without spaces."""
 
@@ -129,9 +153,17 @@ BENCHMARKS = {
         fill("{code}"),
         "mbpp.jsonl",
         is_test=lambda row: 11 <= row["task_id"] <= 510,
+        repeats=MBPP_REPEATS,
     ),
     "svamp": Benchmark(
         "SVAMP.json", fill("{Body} {Question}"), fill("{Answer:g}"), "svamp_train.csv", fill_numbers
+    ),
+    "cruxeval": Benchmark("cruxeval.jsonl", fill("{code}"), fill("assert f({input}) == {output}")),
+    "nq-open": Benchmark("NQ-open.dev.jsonl", fill("{question}"), fill("{answer[0]}"), "NQ-open.train.jsonl"),
+    "bbh-deduction": Benchmark(
+        "logical_deduction_five_objects.json",
+        lambda row: row["input"].partition("\nOptions:")[0],
+        lambda row: row["input"].partition(row["target"])[2].partition("\n")[0].strip(),
     ),
     # In the test data. All training sets but MMLU's are in the folder of --benchmarks.
     "math500": Benchmark("math500.jsonl.gz", fill("{problem}"), fill("{solution}"), "math_train.jsonl"),
@@ -198,7 +230,8 @@ def read_rows(path: Path) -> list[Record]:
     """Return the rows of a file of JSON, JSON lines or CSV, or of a TSV file of questions and answers."""
     data = path.read_bytes()
     if path.suffix == ".json":
-        return list(json.loads(data))
+        rows = json.loads(data)
+        return list(rows["examples"] if isinstance(rows, dict) else rows)  # as in BIG-Bench Hard
     lines = (gzip.decompress(data) if path.suffix == ".gz" else data).decode("utf-8-sig").split("\n")
     if path.suffix == ".tsv":
         return list(csv.DictReader(lines, ["question", "answer"], delimiter="\t", quoting=csv.QUOTE_NONE))
@@ -305,9 +338,10 @@ def list_other_problems(benchmark: Benchmark, rows: Sequence[Record], others: Se
     return join_problems(problems, set(map(benchmark.question, rows)))
 
 
-def read_training_set(benchmark: Benchmark, rows: Sequence[Record], path: Path) -> list[str]:
+def list_training_problems(
+    benchmark: Benchmark, rows: Sequence[Record], training_rows: Sequence[Record]
+) -> list[str]:
     """Return the texts of the training problems, without those that have the question of one of ``rows``."""
-    training_rows = read_rows(path)
     if benchmark.training_problem is None:
         return list_other_problems(benchmark, rows, training_rows)
     return join_problems(map(benchmark.training_problem, training_rows), set(map(benchmark.question, rows)))
@@ -343,7 +377,12 @@ def measure(
         dropped[kind].append(is_dropped)
 
     if training_path := find_file(benchmark.training_file, folders):
-        dropped["training set"] = judge(read_training_set(benchmark, rows, training_path))
+        training_rows = read_rows(training_path)
+        other_rows = [row for row in training_rows if row.get("task_id") not in benchmark.repeats]
+        dropped["training set"] = judge(list_training_problems(benchmark, rows, other_rows))
+        if benchmark.repeats:
+            texts = list_training_problems(benchmark, rows, training_rows)
+            dropped["training set, with its repeats of test items"] = judge(texts)
     half, other_half = split_rows(rows)
     dropped["other half of the test set"] = build(half, benchmark)(
         list_other_problems(benchmark, half, other_half)

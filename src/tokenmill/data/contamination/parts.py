@@ -11,9 +11,10 @@ words.
     short answer      with its question nearby, if that question is too short or too common to be searched for
     passage           with its question nearby
 
-A word weighs less the more items share the text around it. So an instruction or a template counts for little,
-and the numbers that fill a template count for much. The thresholds are measured by
-``tools/compare/contamination.py``.
+A word weighs less the more items share the text around it, so an instruction counts for little. Items fill a
+*template* if many of them differ only in names and numbers. There these count for much, and a copy must be
+whole. Items are *variations* if they share most of their text but differ in other words too. Each is still
+itself with other names and numbers. The thresholds are measured by ``tools/compare/contamination.py``.
 """
 
 import itertools
@@ -41,7 +42,7 @@ MIN_PAIR_SIZE = 5
 MIN_WHOLE_SCORE = 0.96
 """A part that needs this score must be whole: a copy may only lack a shared instruction, or insert words."""
 MAX_ITEMS_OF_OWN_TEXT = 6
-"""Text that more items share is a template, and does not make an item long."""
+"""Text that more items share is not an item's own."""
 PART = np.dtype(
     [
         ("item", "<i8"),
@@ -59,14 +60,19 @@ PART = np.dtype(
 
 _MIN_LONG_QUESTION_SIZE = 12
 _MIN_LONG_ANSWER_SIZE = 16
-_MIN_SCORE_BY_SIZE = ((18, 24), (MIN_WHOLE_SCORE, 0.77))
-"""The required score falls between these sizes, since a longer text is recognised despite edits."""
-_MIN_TECHNICAL_SCORE = 0.89
-"""The score that answers and formulas need, since those of different problems are more alike than prose."""
+_MIN_EDITABLE_SIZE = 22
+"""A shorter part is another problem if it has one other word, name or number."""
+_MIN_EDITABLE_CODE_SIZE = 36
+"""The same for an answer with code or formulas, since short solutions of different problems are alike."""
+_MIN_PROSE_SCORE = 0.77
+_MIN_OWN_PROSE_SIZE = 24
+"""A question with this much prose of its own is recognised even if a clause is missing."""
+_MIN_CLOSE_SCORE = 0.89
+"""The score of a part that other problems resemble: an answer, a formula, or a variation of other items."""
 _MIN_OPERATOR_SHARE = 0.03
 """A part with this share of operators among its words has formulas or code."""
-_MIN_SIZE_FOR_OTHER_NUMBERS = 22
-"""A part with less text of its own is another problem if it has other names or numbers."""
+_MAX_SHARE_OF_VARIATIONS = 0.1
+"""Text that a larger share of an evaluation set has is an instruction."""
 _SHARED_WORDS = 5
 """Items share a word if they share an n-gram of this length around it."""
 _ALLOWED_COUNT = 10**6
@@ -115,7 +121,8 @@ def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Seque
     owners = np.array(list(map(first_items.setdefault, texts, table["item"].tolist())), np.int64)
     is_slot = (kinds == word_kinds.NUMBER) | (kinds == word_kinds.CAPITAL)
     exact_counts = _count_sharing_items(words, part_of_word, owners)
-    counts = _count_sharing_items(np.where(is_slot, np.uint64(1), words), part_of_word, owners)
+    wording = np.where(is_slot, np.uint64(1), words)
+    counts = _count_sharing_items(wording, part_of_word, owners)
     is_allowed = _find_allowed_words(words, allowed)
     counts[is_allowed] = exact_counts[is_allowed] = _ALLOWED_COUNT
 
@@ -125,16 +132,29 @@ def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Seque
     sizes *= np.maximum(1, num_spaced_words / np.maximum(sum_by_part(sizes), 0.1))[part_of_word]
     table["size"] = sum_by_part(sizes * ~is_allowed).round(6)
 
-    # Only a part with enough text of its own is still the same after edits. Stock phrases may be half of it.
-    own_sizes = np.minimum(table["size"], 2 * sum_by_part(sizes * (counts <= MAX_ITEMS_OF_OWN_TEXT)))
-    is_short = table["size"] < _MIN_LONG_QUESTION_SIZE
-    table["min_score"] = np.where(is_short, 1, np.interp(own_sizes, *_MIN_SCORE_BY_SIZE))
+    def measure_without(is_shared: Flags) -> Floats:
+        """Return the size of each part without its shared words. Stock phrases may be half of any text."""
+        return np.minimum(table["size"], 2 * sum_by_part(sizes * ~is_shared))
+
+    # A part is still the same after edits if it is long without its instruction, and fills no template.
     num_operators = sum_by_part((kinds == word_kinds.OPERATOR).astype(np.float64))
     has_formulas = num_operators >= _MIN_OPERATOR_SHARE * (table["end"] - table["start"])
-    is_technical = has_formulas | (table["role"] == ANSWER)
-    table["min_score"] = np.maximum(table["min_score"], _MIN_TECHNICAL_SCORE * is_technical)
+    is_answer = table["role"] == ANSWER
+    set_sizes = Counter(item.task for item in items)
+    max_variations = np.array([_MAX_SHARE_OF_VARIATIONS * set_sizes[item.task] for item in items])
+    is_instruction = counts > np.maximum(MAX_ITEMS_OF_OWN_TEXT, max_variations[table["item"]])[part_of_word]
+    min_sizes = np.where(is_answer & has_formulas, _MIN_EDITABLE_CODE_SIZE, _MIN_EDITABLE_SIZE)
+    is_editable = measure_without(is_instruction | is_allowed) >= min_sizes
+    is_editable &= _count_equal_parts(table, wording, owners) <= MAX_ITEMS_OF_OWN_TEXT
+
+    has_little_own_text = measure_without(counts > MAX_ITEMS_OF_OWN_TEXT) < _MIN_OWN_PROSE_SIZE
+    is_close = is_answer | has_formulas | has_little_own_text
+    is_short = table["size"] < _MIN_LONG_QUESTION_SIZE
+    table["min_score"] = np.select(
+        [is_short, ~is_editable, is_close], [1, MIN_WHOLE_SCORE, _MIN_CLOSE_SCORE], _MIN_PROSE_SCORE
+    )
     weights = np.where(
-        (own_sizes >= _MIN_SIZE_FOR_OTHER_NUMBERS)[part_of_word],
+        is_editable[part_of_word],
         _look_up_kinds(_WEIGHT_BY_KIND, kinds) / counts,
         1 / np.where(is_slot, exact_counts, counts),
     )
@@ -190,6 +210,13 @@ def _count_sharing_items(words: Hashes, part_of_word: Offsets, owners: Offsets) 
     for offset in range(_SHARED_WORDS):
         counts[starts + offset] = np.maximum(counts[starts + offset], ngram_counts)
     return counts
+
+
+def _count_equal_parts(table: npt.NDArray[np.void], words: Hashes, owners: Offsets) -> Offsets:
+    """Return for each part the number of items that have a part with the same words."""
+    keys = [words[start:end].tobytes() for start, end in table[["start", "end"]].tolist()]
+    counts = Counter(key for key, _ in set(zip(keys, owners.tolist(), strict=True)))
+    return np.array([counts[key] for key in keys], np.int64)
 
 
 def _find_allowed_words(words: Hashes, allowed: Sequence[str]) -> Flags:

@@ -39,9 +39,7 @@ _MAX_LABEL_WORDS = 3
 _MIN_SCORE_BESIDE_PASSAGE = 0.8
 _OPERATORS = frozenset(map(ord, "+-*/%^=<>"))
 """The hash of a word of one character is its code point."""
-_SIGNS = frozenset(map(ord, "+-"))
-"""A copy with other numbers may have other signs."""
-_WORDS_PER_CHANGED_OPERATOR = 4
+_WORDS_PER_CHANGED_OPERATOR = 10
 """The solutions of sibling tasks, such as a sum and a product, may differ in little else."""
 _QUOTATION_SHARE = 0.2
 """A quotation keeps at most this share of its part's weight."""
@@ -172,8 +170,9 @@ def _weigh_other_formulas(index: ItemIndex, copy: _Copy, words: WordSpans) -> fl
     """Return the share of a part by which a copy's formulas differ in more than their numbers.
 
     Numbers and operators weigh little, so ``x + y + z = 6`` in place of ``xyz = 2`` hardly lowers the score.
-    Here each additional word of such a replacement counts in full, and a changed operator in an answer
-    counts as several words. Mere insertions and omissions add nothing, since markup and notation cause them.
+    Here each additional word of such a replacement counts in full. In an answer, an operator counts as
+    several words if the copy replaces it with another, or omits it here and has it elsewhere. Other
+    insertions and omissions add nothing, since markup and notation cause them.
     """
     if copy.score == 1:
         return 0
@@ -181,6 +180,8 @@ def _weigh_other_formulas(index: ItemIndex, copy: _Copy, words: WordSpans) -> fl
     own_words = index.words[part["start"] : part["end"]]
     covered = np.flatnonzero(copy.positions >= 0)
     positions = copy.positions[covered]
+    # Without spaces around it, a minus sign may be read as a hyphen.
+    kept_operators = _OPERATORS.intersection(own_words[covered].tolist()) - {ord("-")}
     num_words = 0
     for gap in np.flatnonzero(np.diff(covered) > 1):
         missing = own_words[covered[gap] + 1 : covered[gap + 1]].tolist()
@@ -190,8 +191,8 @@ def _weigh_other_formulas(index: ItemIndex, copy: _Copy, words: WordSpans) -> fl
             num_words += max(0, len(kinds) - len(missing))
         old_operators = _OPERATORS.intersection(missing)
         new_operators = _OPERATORS.intersection(words.hashes[replacement].tolist())
-        is_sign = old_operators | new_operators <= _SIGNS
-        if part["role"] == ANSWER and old_operators and new_operators and not is_sign:
+        is_changed = old_operators and (new_operators or old_operators & kept_operators)
+        if part["role"] == ANSWER and is_changed:
             num_words += _WORDS_PER_CHANGED_OPERATOR
     return num_words / len(own_words)
 
