@@ -68,7 +68,7 @@ def test_evaluate_prints_scores_of_two_models_side_by_side_and_reuses_finished_j
     lines = {line.split()[0]: line for line in printed.splitlines() if line}
     assert lines["benchmark"].split()[4:] == ["step", "same", "same", "vs", "step"]
     assert lines["piqa"].count("±") == lines["mean"].count("±") == 2
-    assert "8 truncated" in printed
+    assert "8 truncated" in evaluate(*words, "--details")
     assert "pass at 2" in lines["gsm8k"]
     assert "Raise --max-new-tokens" in " ".join(printed.split())
     page = Path(lines["page:"].split()[1])

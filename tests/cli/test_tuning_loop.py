@@ -403,7 +403,7 @@ def test_evaluate_warns_of_rows_used_in_training_and_gc_releases_its_imported_mo
     # Evaluating on the same sheet gives one warning.
     invoke("export", "runs/a", "out", "--format", "ollama")
     words = ["evaluate", "runs/a", "out", "--tasks", "rows.xlsx", "--sheet", "Train", "--limit", 2]
-    words += ["--max-new-tokens", 1, "--shards", 1, "--executor", "local"]
+    words += ["--max-new-tokens", 1, "--shards", 1, "--executor", "local", "--details"]
     said = invoke(*words)
     assert "rows.xlsx, sheet Train, first 2 items" in said
     assert (

@@ -28,7 +28,7 @@ def test_summary_shows_two_tables_and_names_the_others(summarize):
     text = summarize({"kind": "table", "title": "Places", "columns": ["a", "b"], "rows": [["first", 1]]})
     assert "\nHeld-out text\n" in text
     assert "\nMultiple choice\n" in text
-    assert "also in the report: Places\n" in text
+    assert "The report also has: Places\n" in text
     assert "first" not in text
 
 

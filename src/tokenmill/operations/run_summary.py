@@ -79,7 +79,7 @@ def print_summary(report: Mapping[str, Any]) -> None:
 
     lines = [*_count_tokens(report), *_list_notes(figures, report), *_list_unread_records(report["reading"])]
     if left_out:
-        lines.append(f"also in the report: {'; '.join(dict.fromkeys(table['title'] for table in left_out))}")
+        lines.append(f"The report also has: {'; '.join(dict.fromkeys(table['title'] for table in left_out))}")
     _print_paragraph(lines)
     _print_warnings(report)
 
