@@ -3,7 +3,8 @@
 watch, cost, goodput                     poll the progress and resource usage of jobs and training runs
 progress, tables, terminal, job_labels   print progress and usage
 training_labels                          texts about training runs and events, for terminal and report
-report, funnel, report_page, results     report.json, report.html, and the summary in the terminal
+report, funnel, report_page, results     report.json, report.html, and all results in the terminal
+run_summary                              the short summary at the end of a run
 sources                                  the documents, drops and tokens of each source
 report_sections/                         the parts of report.html, which the live pages share
 runs/                                    lists of runs, and the remaining time of a whole run

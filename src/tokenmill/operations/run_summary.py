@@ -56,7 +56,7 @@ def print_summary(report: Mapping[str, Any]) -> None:
     """Print the main results of a run, what it has lost, and its warnings."""
     figures = _choose_figures(report)
     tables = [figure for figure in figures if _is_table(figure)]
-    num_free_tables = _MAX_TABLES - ("sweep" in report)
+    num_free_tables = _MAX_TABLES - 1 if "sweep" in report else _MAX_TABLES
     # Scores and the tables of the last jobs take precedence over the counts of documents.
     last_jobs = {job["name"] for job in report["jobs"] if job["is_last"]}
     num_main_tables = sum(
@@ -86,7 +86,7 @@ def print_summary(report: Mapping[str, Any]) -> None:
 
 def _choose_figures(report: Mapping[str, Any]) -> list[_Figure]:
     """Return the results that the summary may show, without the warnings."""
-    left_out = _BACKGROUND_TITLES
+    left_out: tuple[str, ...] = _BACKGROUND_TITLES
     if any(row["dropped"] for row in report["funnel"]):
         left_out += _STATISTICS_TITLES
     opt_outs = [
@@ -112,7 +112,7 @@ def _split_tables(tables: Sequence[_Figure], num_shown: int) -> tuple[list[_Figu
     """Return the tables to show and the others. The scores of all benchmarks come first, and stay whole."""
     scorecard = [table for table in tables if table["title"].startswith(results.SCORECARD_TITLE)]
     others = [table for table in tables if table not in scorecard]
-    num_others = max(0, num_shown - bool(scorecard))
+    num_others = max(0, num_shown - 1 if scorecard else num_shown)
     return [*scorecard, *others[:num_others]], others[num_others:]
 
 
@@ -123,16 +123,17 @@ def _print_documents(report: Mapping[str, Any], num_free_tables: int) -> int:
     """
     funnel = report["funnel"]
     sources = [row for group in group_by_last_job(report.get("sources", ())).values() for row in group]
-    has_funnel = bool(funnel) and num_free_tables > 0
-    if has_funnel:
+    num_printed = 0
+    if funnel and num_free_tables > 0:
+        num_printed += 1
         num_lines = sum(1 + len(row["dropped"]) for row in funnel)
         print_funnel(funnel, with_content=False, is_brief=num_lines > _MAX_FUNNEL_LINES)
     else:
         _print_paragraph([_describe_kept(row) for row in funnel if row["dropped"]])
-    has_sources = bool(sources) and (num_free_tables > 1 or any(map(has_lost_most, sources)))
-    if has_sources:
+    if sources and (num_free_tables > 1 or any(map(has_lost_most, sources))):
+        num_printed += 1
         print_sources(sources)
-    return has_funnel + has_sources
+    return num_printed
 
 
 def _describe_kept(row: Mapping[str, Any]) -> str:
@@ -167,7 +168,7 @@ def _read_tuning(job: Mapping[str, Any]) -> Mapping[str, Any]:
     for output in (folder.manifest() or {}).get("outputs", ()):
         url = folder.at(output["path"])
         if output["name"] == f"checkpoint/{INDEX_NAME}" and storage.exists(url):
-            tuning = state_of(read_index(url)).extra.get("tuning", {})
+            tuning: Mapping[str, Any] = state_of(read_index(url)).extra.get("tuning", {})
             return tuning if "doubts" in tuning else {}
     return {}
 
