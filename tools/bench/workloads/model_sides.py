@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from tokenmill.evaluation.harness.catalog import package_folder
 
 PROMPT = "1, 2, 3, 4, 5,"
 """The model goes on counting, so no answer ends early."""
+QUESTION = "The capital of France is"
 CONTEXT_TOKENS = 2048
 MIN_EQUAL_SHARE = 0.1
 """The share of a decoded text that must be equal. The sides round differently, so long texts may part."""
@@ -47,9 +49,12 @@ def _write_questions(bench: Bench, size: int) -> Path:
 
 
 def _evaluate(bench: Bench, model: Path, **options: Any) -> tuple[Usage, dict[str, Any]]:
+    """Return the usage of an evaluation, and its first score."""
+    options |= {"device": "cpu", "workers": 1, "run_dir": bench.out, "shots": 0, "chat": False}
+    usage = bench.measure(*bench.spell_call("evaluate", model, **options))
+    # Only the command writes a file of scores. Repeating it scores nothing again.
     file = bench.out / "scores.json"
-    options |= {"device": "cpu", "workers": 1, "run_dir": bench.out, "output": file}
-    usage = bench.measure(*bench.spell_call("evaluate", model, shots=0, chat=False, **options))
+    prepare(*replace(bench, through="command").spell_call("evaluate", model, output=file, **options)[1:])
     return usage, json.loads(file.read_text())[0]
 
 
@@ -162,10 +167,10 @@ def gguf(folder: Path, quantization: str) -> None:
     prepare("export", model_folder(inputs.MODEL), folder / "model.gguf", "--quantization", quantization)
 
 
-def _spell_llama_cpp(bench: Bench, quantization: str, num_tokens: int) -> list[object]:
+def _spell_llama_cpp(bench: Bench, quantization: str, prompt: str, num_tokens: int) -> list[object]:
     program = bench.peers / "llama.cpp/build/bin/llama-completion"
     options = ["-n", num_tokens, "--temp", 0, "-no-cnv", "--no-display-prompt", "--no-warmup"]
-    return [program, "-m", gguf(bench, quantization) / "model.gguf", "-p", PROMPT, *options]
+    return [program, "-m", gguf(bench, quantization) / "model.gguf", "-p", prompt, *options]
 
 
 def own_decoding(bench: Bench, size: int) -> Outcome:
@@ -179,7 +184,7 @@ def own_decoding(bench: Bench, size: int) -> Outcome:
 def peer_decoding(bench: Bench, size: int) -> Outcome:
     """Decode from the same file with llama.cpp."""
     usage = bench.measure(
-        *_spell_llama_cpp(bench, "q8_0", size), "-t", 1, "-c", CONTEXT_TOKENS, "--fit", "off"
+        *_spell_llama_cpp(bench, "q8_0", PROMPT, size), "-t", 1, "-c", CONTEXT_TOKENS, "--fit", "off"
     )
     [num_steps] = re.findall(r"(\d+) runs", usage.stderr)
     return usage, [int(num_steps) + 1, usage.stdout]  # the first token comes from the prompt's pass
@@ -197,13 +202,13 @@ def wait_for_token(side: str, bench: Bench, size: int) -> Outcome:
     if side == "torch":
         command = [sys.executable, "-c", "import torch; print('imported', flush=True)"]
     elif side == "llama.cpp":
-        command = _spell_llama_cpp(bench, "q4_0", size)
+        command = _spell_llama_cpp(bench, "q4_0", QUESTION, size)
     elif side == "transformers":
-        command = bench.spell_script("first_token", choose_model(bench), PROMPT)
+        command = bench.spell_script("first_token", choose_model(bench), QUESTION)
     else:
         model = choose_model(bench) if side == "folder" else gguf(bench, "q4_0") / "model.gguf"
         cache = bench.out if side == "new file" else bench.folder / "cache"
-        command = [f"XDG_CACHE_HOME={cache}", TOKENMILL, "generate", model, PROMPT, "--device=cpu"]
+        command = [f"XDG_CACHE_HOME={cache}", TOKENMILL, "generate", model, QUESTION, "--device=cpu"]
         command.append(f"--max-new-tokens={size}")
     usage = bench.measure(*ALL_THREADS, *command)
     return usage, usage.stdout.strip("\n")
