@@ -75,13 +75,23 @@ def test_jobs_choose_matmuls_and_threads_by_the_same_rules(kind, small, tmp_path
 
 
 @pytest.mark.parametrize("layout", ["pp-1f1b", pytest.param("tp+sp", marks=pytest.mark.slow)])
-def test_every_rank_of_pretraining_uses_onednn_and_matches_one_process_without_it(layout):
+def test_every_rank_of_pretraining_uses_onednn_and_gets_the_gradients_of_mkl(layout):
     case = parity_runs.TWO_RANKS[layout]
-    model = parity_runs.MODELS["llama untied"]
+    # The gradient of a key bias is rounding alone, so it cannot be compared in float32.
+    model = replace(parity_runs.MODELS["llama untied"], qkv_bias=False)
     results = succeeded(pool(2).run(train_with_onednn, model, case.parallel, mesh=case.mesh))
     assert all(num_calls > 0 for _, num_calls in results)
-    found = parity_runs.compare([trace for trace, _ in results], parity_runs.alone(model, 1, torch.float32))
-    assert max(found.loss, found.gradients) <= rounding_limit(1000, size=4)
+    # Both sides have the same layout, because the float32 optimizer overwrites some of a rank's gradients.
+    expected = succeeded(
+        pool(2).run(parity_runs.train, model, case.parallel, 1, torch.float32, mesh=case.mesh)
+    )
+    limit = rounding_limit(1000, size=4)
+    for (trace, _), other in zip(results, expected, strict=True):
+        assert trace.losses == pytest.approx(other.losses, rel=limit)
+        for piece, other_piece in zip(trace.first_gradients, other.first_gradients, strict=True):
+            if piece.values.numel():
+                error = (piece.values - other_piece.values).abs().max()
+                assert error <= limit * other_piece.values.abs().max(), piece.name
 
 
 def test_selective_recomputation_does_not_repeat_the_matmuls_of_onednn(monkeypatch):
