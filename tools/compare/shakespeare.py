@@ -34,7 +34,7 @@ def loss(folder: Path, inputs: dict[str, Path]) -> list[Row]:
         (record["step"] for record in evaluated if record["heldout_loss"] <= MAX_LOSS), WHOLE_STEPS + 1
     )
     speed = statistics.median(record["tokens_per_second"] for record in records)
-    print(f"{speed:.0f} tokens/s on one thread; tools.bench.commands compares it with nanoGPT")
+    print(f"{speed:.0f} tokens/s on one thread; tools.bench.workloads compares it with nanoGPT")
     work = f"held-out loss after {WHOLE_STEPS} steps"
     first = new_row(f"first measured step with a loss of {MAX_LOSS}", step, "steps", at_most=WHOLE_STEPS)
     first |= {"peer": WHOLE_STEPS, "ratio": WHOLE_STEPS / step}

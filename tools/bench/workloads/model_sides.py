@@ -101,7 +101,7 @@ def find_seen_items(is_own: bool, bench: Bench, size: int) -> Outcome:
     exam = inputs.exam(bench, size)
     if is_own:
         model = pretrained(bench, exam) / "run"
-        usage, score = _evaluate(bench, model, tasks=[exam / "exam.jsonl"], clean_scores=True)
+        usage, score = _evaluate(bench, model, tasks=[exam / "exam.jsonl"], clean_scores=True, truncate=True)
         return usage, score["num_seen_items"]
     usage = bench.run_script("search", exam / "exam.jsonl", exam / "rows.jsonl")
     return usage, int(usage.stdout)
