@@ -211,9 +211,13 @@ def _marked(ids: list[int], mask: list[int], tokenizer: Tokenizer, max_character
     stretches = []
     start = 0
     num_ids = 0
+    previous_ids: list[int] = []
     for is_learned, run_length in runs:
+        run_ids = ids[num_ids : num_ids + run_length]
         num_ids += run_length
-        end = len(tokenizer.decode(ids[:num_ids]))  # decoded alone, a stretch would lose its leading space
+        # Decoded alone, a stretch would lose its leading space. So decode it after the one before.
+        end = start + len(tokenizer.decode(previous_ids + run_ids)) - len(tokenizer.decode(previous_ids))
+        previous_ids = run_ids
         text = full_text[start:end]
         start = end
         if len(text) > 2 * num_kept + 3:
