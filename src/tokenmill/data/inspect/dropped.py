@@ -163,7 +163,7 @@ class DroppedPage:
         """Do one step of the search for dropped documents, and once they are found, one for survivors."""
         if not self.has_all_documents:
             self._find_documents()
-            if self.has_all_documents and self.has_duplicates:
+            if self.has_duplicates:
                 self._survivors = SurvivorSearch(self.documents)
         if self.has_all_documents and not self.is_complete:
             values = [name or cluster for cluster, name in self._survivors.waiting.items()]
