@@ -482,8 +482,11 @@ def test_top_level_help_lists_every_command_without_importing_heavy_packages():
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[-1] == "[]"
-    commands = re.findall(r"^  ([a-z][a-z-]*)(?:  |$)", done.stdout, re.MULTILINE)
-    assert commands == list(cli.COMMANDS)
+    described = re.findall(r"^  ([a-z][a-z-]*)  ", done.stdout, re.MULTILINE)
+    assert len(described) <= 14
+    only_named = " ".join(re.findall(r"also: ([^$]*)", done.stdout)).replace(",", "").split()
+    commands = [*described, *only_named]
+    assert sorted(commands) == sorted(cli.COMMANDS)
     for name in commands:
         assert invoke(name, "--help").exit_code == 0
     assert "Did you mean 'status'?" in invoke("statsu").stderr

@@ -2,7 +2,8 @@
 #
 # Generates a completion for every row of any documents: JSON lines, CSV, Parquet, text files.
 #
-#     tokenmill run batch --data ROWS --model FOLDER_OR_GGUF --prompt "Explain {text} to a child."
+#     tokenmill run batch --model HuggingFaceTB/SmolLM2-135M-Instruct --data sample://maths \
+#         --prompt "Solve this step by step: {question}"
 #
 # - The same table with one more column: --output answers.csv
 # - Eight scored samples of each row: --samples 8 --judge number

@@ -2,7 +2,7 @@
 #
 # The model keeps its architecture, context length, tokenizer and sampling defaults (docs/guide/pretrain.md).
 #
-#     tokenmill run continue-pretraining --model MODEL --data DOCUMENTS
+#     tokenmill run continue-pretraining --model HuggingFaceTB/SmolLM2-135M-Instruct --data runs/documents
 #
 # - A budget other than one pass over the documents: --budget-tokens 500M
 # - Replay of general text, against forgetting: --general DOCUMENTS

@@ -3,7 +3,7 @@
 # Drops a document if a kept one is similar enough, and changes no text (docs/reference/deduplication.md). MinHash
 # proposes candidates, and their word 5-grams must then have a Jaccard similarity of at least 0.75.
 #
-#     tokenmill run dedup --data DOCUMENTS
+#     tokenmill run dedup --data sample://sources
 #
 # - A table by two of its columns: --text-column title body --output unique.csv
 # - Only closer copies: --threshold 0.9

@@ -4,7 +4,7 @@
 # (docs/reference/reinforcement-learning.md).
 # Both models have the same tokenizer.json.
 #
-#     tokenmill run distill --model STUDENT --teacher TEACHER --data ROWS
+#     tokenmill run distill --model HuggingFaceTB/SmolLM2-135M-Instruct --teacher runs/sft --data sample://maths
 #
 # - Benchmarks before and after: --suite instruct --allow-code
 name: distill

@@ -4,7 +4,7 @@
 # Extracts the main text of pages, repairs garbled characters, and drops repetitive documents and near-duplicates.
 # Files that cannot be read are skipped and named (docs/reference/input-files.md).
 #
-#     tokenmill run documents --data DOCUMENTS
+#     tokenmill run documents --data sample://pages
 #
 # - The corpus as one file: --output corpus.parquet
 # - Only some languages: --language de,en

@@ -2,7 +2,7 @@
 #
 # Trains a model on preference pairs (Rafailov et al. 2023, arXiv 2305.18290; docs/guide/fine-tune.md).
 #
-#     tokenmill run dpo --data ROWS --model runs/sft
+#     tokenmill run dpo --model runs/sft --data sample://preferences
 #
 # - On GPUs: --gpus 8
 # - KTO: --loss-type kto

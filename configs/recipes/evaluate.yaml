@@ -4,9 +4,9 @@
 # The usual way is `tokenmill evaluate TRAINING@all --tasks NAME`. This recipe scores all checkpoints in one job,
 # whose config and sharding you can change, and also takes folders of checkpoints and custom suites.
 #
-#     tokenmill run evaluate --model TRAINING --items high-signal
+#     tokenmill run evaluate --model runs/sft --items sample://items
 #
-# TRAINING is the run folder of a training. It stands for its kept checkpoints and its result.
+# The run folder of a training stands for its kept checkpoints and its result.
 #
 # A file whose name begins with a benchmark's holds rows as they were published: hellaswag.validation.jsonl.gz. See
 # `tokenmill evaluate tasks` for their names, and with --row for the prompts.

@@ -4,7 +4,7 @@
 # arXiv 2406.17557, sections 3.2 to 3.7, with the thresholds of the published pipeline (datatrove, examples/fineweb.py).
 # That example no longer filters for English; the paper does, and so does this recipe.
 #
-#     tokenmill run fineweb --data "CRAWL/*.warc.gz"
+#     tokenmill run fineweb --data sample://pages
 name: fineweb
 
 inputs:

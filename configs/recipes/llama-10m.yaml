@@ -3,7 +3,7 @@
 # Trains a tokenizer, writes token shards, and trains the model with data parallelism over two ranks. Tensor or pipeline
 # parallelism computes the same: --tp 2 or pp=2
 #
-#     tokenmill run llama-10m --data DOCUMENTS
+#     tokenmill run llama-10m --data runs/documents --steps 200
 name: llama-10m
 
 inputs:

@@ -3,11 +3,12 @@
 # Cleans the documents, then trains a tokenizer and a model; all sizes follow from the documents and the machine.
 # Documents are JSON lines, CSV, Parquet, plain text, Markdown, PDF, Office files, EPUB, e-mail, HTML, WARC or
 # Wikipedia's dumps, in any language. A folder's other files are skipped and named.
-# A few dozen pages are enough to see it work; a model that writes well takes some thousand pages. Training takes about
-# ten minutes, whatever the machine.
+# A few dozen pages are enough to see it work; a model that writes well takes some thousand pages. Without --minutes,
+# training takes about ten minutes, whatever the machine.
 #
-#     tokenmill run own-model --run-dir runs/mine --data "my-texts/*.jsonl"
+#     tokenmill run own-model --data sample://pages --minutes 1
 #
+# - Your own documents: --data my-texts
 # - A better model: --minutes 60
 # - Texts under another key or column than `text`: --text-column content
 name: own-model

@@ -3,7 +3,7 @@
 # Metadata becomes typed columns. The card has the sources, steps, funnel, opt-outs and licences; see
 # docs/reference/compliance.md.
 #
-#     tokenmill run publish --data runs/web --to FOLDER
+#     tokenmill run publish --data runs/web --to my-dataset
 #
 # - To the Hub, as a private repository: --to hf://datasets/OWNER/NAME
 # - A table with its own columns: --keep-columns

@@ -3,7 +3,7 @@
 # Trains a model to score the chosen answer above the rejected one (Ouyang et al. 2022, arXiv 2203.02155;
 # docs/reference/reinforcement-learning.md).
 #
-#     tokenmill run reward-model --model MODEL --data ROWS
+#     tokenmill run reward-model --model runs/sft --data sample://preferences
 #
 # - On GPUs: --gpus 8
 name: reward-model

@@ -2,7 +2,7 @@
 #
 # Instruction tuning on conversations (docs/guide/fine-tune.md).
 #
-#     tokenmill run sft --model MODEL --data ROWS
+#     tokenmill run sft --model HuggingFaceTB/SmolLM2-135M-Instruct --data sample://chat
 #     tokenmill chat runs/sft
 #
 # - Your own schedule: --lr 1e-4, and --epochs 3 or --steps 100
@@ -21,7 +21,7 @@ inputs:
   eval_data: []        # validation rows; without them, a share of the data is held out
 
 options: [lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, chat-template, prompt-column,
-          completion-column, system, no-trained-prompt, encoding, keep-best, judge, tasks, suite, report-to, seed]
+          completion-column, system, encoding, save-steps, fsdp, keep-best, judge, tasks, suite, report-to, seed]
 
 jobs:
   examples:

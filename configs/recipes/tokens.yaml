@@ -4,7 +4,7 @@
 # each shard, then chunks of a million tokens over all shards: the order depends on the seed alone, not on the number of
 # tasks.
 #
-#     tokenmill run tokens --data DOCUMENTS
+#     tokenmill run tokens --data runs/documents
 name: tokens
 
 inputs:

@@ -3,7 +3,8 @@
 # Reinforcement learning on answers that a program can check (Shao et al. 2024, arXiv 2402.03300;
 # docs/guide/grpo.md).
 #
-#     tokenmill run verifiable-rewards --run-dir runs/maths --model MODEL --data ROWS
+#     tokenmill run verifiable-rewards --run-dir runs/maths --model HuggingFaceTB/SmolLM2-135M-Instruct \
+#         --data sample://maths
 #
 # Rows as GSM8K has them: {"question": "What is 17 + 25?", "answer": "42"}. The last number of an answer counts.
 #

@@ -3,6 +3,7 @@
 # The recipe to use for a crawl. It is `fineweb` with a learned extractor in place of trafilatura. It also drops pages
 # of other languages before their extraction, honours opt-outs, and keeps code, tables and formulas whole.
 #
+#     tokenmill run web --data sample://pages
 #     tokenmill run web --data "CRAWL/*.warc.gz"
 #
 # Filters and MinHash have FineWeb's thresholds (Penedo et al. 2024, arXiv 2406.17557). For another language they

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from tools.lib.flags_as_set import replace_flags
+from tools.lib.manual_commands import list_guide
 from typer.main import get_command
 from typer.testing import CliRunner, Result
 
@@ -76,10 +77,16 @@ def test_every_shipped_recipe_has_a_stage_and_a_summary_on_one_line() -> None:
     assert max(map(len, lines)) <= 80
 
 
-def test_recipe_list_summarizes_eleven_recipes_and_only_names_the_others():
+def test_recipe_list_describes_every_recipe_that_the_guide_uses_and_counts_the_others():
     text = invoke().stdout
-    assert sum(row["summary"] in text for row in shown()) == 11
-    assert set(SHIPPED) <= set(text.replace(",", "").split())
+    described = dict(re.findall(r"^  (\S+) *(.*)", text, re.MULTILINE))
+    summaries = {row["file"]: row["summary"] for row in shown()}
+    assert described == {name: summaries[recipes.find_recipe(name)] for name in described}
+    root = FOLDER.parents[1]
+    guide = "".join(page.read_text("utf-8") for page in [root / "README.md", *list_guide(root)])
+    used = set(re.findall(r"tokenmill (?:run|plan|recipes) ([a-z][\w.-]*\w)", guide))
+    assert {"documents", "grpo"} <= {name for name in used if not name.endswith(".yaml")} <= described.keys()
+    assert len(described) + sum(map(int, re.findall(r"and (\d+) more", text))) == len(SHIPPED)
     assert max(map(len, text.splitlines())) <= 80
 
 

@@ -10,6 +10,7 @@ block on stderr, and the exit code is 1, or 2 for wrong usage.
 The other modules support the commands. The main ones are::
 
     command                     the decorator, common options, output and errors
+    help_layout                 the options in a command's help
     parsing/                    aliases of commands and options, path expansion, examples
     conversation/               the line editor and the slash commands of ``chat``
     resources                   ``--gpus``, ``--time`` and ``--mem`` of commands such as ``evaluate``
@@ -33,6 +34,7 @@ from typer.core import TyperGroup
 from tokenmill.api.stream_encoding import adapt_streams
 from tokenmill.base.environment import use_utf8
 from tokenmill.cli.command import WANTS_JSON, app, print_json_error, refuse_usage, show_errors
+from tokenmill.cli.help_layout import write_names
 from tokenmill.cli.parsing.other_commands import advise_command, correct_command, translate_command
 from tokenmill.cli.parsing.words import suggest
 from tokenmill.config.values import missing_package
@@ -93,10 +95,27 @@ _GROUPS = {
 }
 COMMANDS = {name: line for group in _GROUPS.values() for name, line in group.items()}
 """The one-line summary of each command, in the order of ``--help``."""
+_EVERYDAY_COMMANDS = (
+    "recipes",
+    "plan",
+    "run",
+    "submit",
+    "status",
+    "logs",
+    "resume",
+    "cancel",
+    "evaluate",
+    "chat",
+    "serve",
+    "export",
+    "ui",
+    "site",
+)
+"""The commands that ``--help`` describes. It lists the others by name."""
 _EXAMPLES = {
-    "Run recipes": "run own-model --data my-texts",
+    "Run recipes": "run own-model --data sample://pages --minutes 1",
     "Use models": "chat HuggingFaceTB/SmolLM2-135M-Instruct",
-    "Inspect runs and data": "explain runs/own-model train",
+    "Inspect runs and data": "ui runs",
     "Set up and maintain": "site mine --probe",
 }
 
@@ -166,15 +185,16 @@ class _LazyGroup(TyperGroup):
             raise
 
     def format_commands(self, ctx: object, formatter: Any) -> None:
-        # Leave hyphenated names out of the column width. They get a line of their own, or all summaries would
-        # wrap at 80 columns.
-        width = max(len(name) for name in COMMANDS if "-" not in name)
+        width = max(map(len, _EVERYDAY_COMMANDS))
         for title, group in _GROUPS.items():
+            rows = [(name.ljust(width), line) for name, line in group.items() if name in _EVERYDAY_COMMANDS]
+            other_names = [name for name in group if name not in _EVERYDAY_COMMANDS]
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), line) for name, line in group.items()], col_max=width)
+                formatter.write_dl(rows)
+                write_names(formatter, f"{'':{width}}  also: ", other_names)
                 formatter.write_text(f"$ tokenmill {_EXAMPLES[title]}")
         formatter.write_paragraph()
-        formatter.write_text("Begin with `tokenmill recipes`. `tokenmill COMMAND -h` lists the options.")
+        formatter.write_text("Begin with `tokenmill recipes`. `tokenmill COMMAND -h` describes a command.")
 
 
 app.info.cls = _LazyGroup

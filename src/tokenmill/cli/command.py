@@ -28,6 +28,7 @@ from tokenmill.api.options import Output, print_warning
 from tokenmill.api.stream_encoding import escape_symbols
 from tokenmill.base.environment import variables
 from tokenmill.base.jit.compiling import on_unannounced_compile
+from tokenmill.cli.help_layout import write_folded_options
 from tokenmill.cli.parsing.vocabulary import EXAMPLES
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.commit import find_commit
@@ -62,6 +63,19 @@ _SBATCH_OPTIONS = (
     "mail_user",
     "mail_type",
     "exclusive",
+)
+_COMMANDS_WITH_FOLDED_HELP = ("evaluate", "serve")
+"""Commands with so many options of their own that their help only names ``_FOLDED_OPTIONS``."""
+_FOLDED_OPTIONS = (
+    *_SBATCH_OPTIONS,
+    "controller",
+    "workers",
+    "requeue",
+    "batch_script",
+    "sbatch_args",
+    "dependency",
+    "prometheus",
+    "notify",
 )
 _TRUST_PARAMETER = inspect.Parameter(
     "trust_run",
@@ -188,6 +202,13 @@ class TokenmillCommand(TyperCommand):
         super().format_help_text(ctx, formatter)
         if example := EXAMPLES.get(self.full_name):
             formatter.write(f"\nExample:\n  tokenmill {example}\n")
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the arguments and the options."""
+        if self.full_name in _COMMANDS_WITH_FOLDED_HELP:
+            write_folded_options(ctx, formatter, self.get_params(ctx), _FOLDED_OPTIONS)
+        else:
+            super().format_options(ctx, formatter)
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
         """List the options that can be used instead of positional arguments at the end of the help."""

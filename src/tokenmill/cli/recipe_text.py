@@ -58,7 +58,9 @@ _COMMON_OPTIONS = (
 _RUN_OPTIONS = (
     ("--detach", "Return as soon as the jobs are queued."),
     ("--dry-run", "Show what would be done, and stop."),
+    ("--smoke-test", "Try the command on this machine at a tiny size."),
 )
+_TRAINING_OPTIONS = (("--stop-at-step N", "Save a checkpoint and stop; `tokenmill resume` continues."),)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -157,19 +159,34 @@ def _describe_options(values: yaml_values.Values) -> list[dict[str, str]]:
         defaults = {key.value or ("" if has_size_input else key.default) for key in target_keys}
         default = defaults.pop() if metavar and len(defaults) == 1 else ""
         is_shown = re.fullmatch(r"[\w.+-]+", default) and default not in ("0", "0.0", "null")
+        if default == "auto":
+            text += _explain_auto(target_keys[0])
         rows.append(
             {"flag": f"--{name} {metavar}".strip(), "help": text, "default": default if is_shown else ""}
         )
     return rows
 
 
+def _explain_auto(key: DescribedKey) -> str:
+    """Return what a key's description says after "auto:", as a sentence to append, or ""."""
+    _, _, rule = key.meaning.replace("`", "").partition("auto: ")
+    return f" auto means {rule}" if rule else ""
+
+
 def _match_keys(candidates: str, keys: Sequence[DescribedKey]) -> list[DescribedKey]:
     """Return the recipe keys that a standard option may set, ignoring the roles of their jobs."""
     for candidate in candidates.split():
         names = candidate.rpartition(":")[2].split(",")
-        if found := [key for key in keys if key.name.rpartition(".config.")[2] in names]:
+        if found := [key for key in keys if any(_is_set_by(key, name) for name in names)]:
             return found
     return []
+
+
+def _is_set_by(key: DescribedKey, name: str) -> bool:
+    """Return whether a name in a job's config is this key, or an item of it, as in ``columns.prompt``."""
+    key_name = key.name.rpartition(".config.")[2]
+    is_item = key.type.startswith("mapping") and name.rpartition(".")[0] == key_name
+    return name == key_name or is_item
 
 
 def _with_members(outline: Recipe, values: yaml_values.Values) -> Recipe:
@@ -275,7 +292,11 @@ def print_recipe_help(name: str, command: str) -> None:
     print_heading("Example")
     print_command(about["command"].replace("tokenmill run ", f"tokenmill {command} ", 1), "  ")
     _print_flags(about)
-    if _has_writer(about["file"]):
+    config_keys = _list_config_keys(about["file"])
+    if "checkpoint_every_steps" in config_keys:
+        print_heading("Training in parts")
+        print_rows(_TRAINING_OPTIONS)
+    if "writer.format" in config_keys:
         print_heading("Result")
         print_rows(_OUTPUT_OPTIONS)
     print_heading("Resources, as in sbatch")
@@ -287,10 +308,10 @@ def print_recipe_help(name: str, command: str) -> None:
     print(f"`tokenmill fields {shlex.quote(name)} JOB` lists every key; each also works as a flag.")
 
 
-def _has_writer(url: str) -> bool:
-    """Return whether any job of a recipe has a document writer."""
+def _list_config_keys(url: str) -> set[str]:
+    """Return the keys that the configs of a recipe's jobs have, such as ``writer.format``."""
     keys = list_recipe_keys(load_schema("recipe"), complete_extended_jobs(yaml_values.load_yaml(url)).mapping)
-    return any(key.name.endswith(".config.writer.format") for key in keys)
+    return {key.name.partition(".config.")[2] for key in keys}
 
 
 def _print_flags(about: Mapping[str, Any]) -> None:

@@ -25,7 +25,7 @@ from tokenmill.cli.recipe_text import (
 )
 from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
 from tokenmill.operations.tables import print_heading
-from tokenmill.recipes import list_recipes
+from tokenmill.recipes import find_recipe, list_recipes
 from tokenmill.recipes.draft import is_shipped
 
 _MAIN_RECIPES = [
@@ -33,15 +33,28 @@ _MAIN_RECIPES = [
     "own-model",
     "chat-model",
     "web",
+    "documents",
+    "fineweb",
+    "dedup",
     "tokens",
+    "publish",
+    "llama-10m",
+    "llama-135m",
     "llama-1.2b",
+    "llama-8b",
+    "llama-70b",
+    "continue-pretraining",
     "evaluate",
     "sft",
     "dpo",
-    "verifiable-rewards",
+    "reward-model",
+    "grpo",
+    "environments",
+    "distill",
     "batch",
+    "doctor",
 ]
-"""The recipes that most users need, in listing order. Other shipped recipes are listed by name only."""
+"""The recipes that the guide uses, by its names and in listing order. The others are only counted."""
 _NO_STAGE = "Other"
 
 
@@ -125,22 +138,30 @@ def _write_copy(source: str, name: str, target: str) -> None:
 def _print_list(rows: Sequence[Mapping[str, str]], show_all: bool) -> None:
     print("Recipes, by stage")
     rows = sorted(rows, key=lambda row: _natural_order(row["name"]))
-    main = [row for name in _MAIN_RECIPES for row in rows if row["name"] == name and is_shipped(row["file"])]
-    described = rows if show_all else [*main, *(row for row in rows if not is_shipped(row["file"]))]
+    described = rows if show_all else _select_main(rows)
     width = max((len(row["name"]) for row in described), default=0)
     for stage in (*STAGES, ""):
         lines = [(row["name"], row["summary"]) for row in described if row["stage"] == stage]
-        other_names = [row["name"] for row in rows if row["stage"] == stage and row not in described]
-        if other_names and lines:
-            lines.append(("", f"also: {', '.join(other_names)}"))
-        elif other_names:
-            lines.append((", ".join(other_names), ""))
+        num_others = sum(row["stage"] == stage for row in rows) - len(lines)
+        if num_others:
+            lines.append(("", f"and {num_others} more"))
         if lines:
             print_heading(stage or _NO_STAGE)
             print_rows([(name.ljust(width), text) for name, text in lines])
     print("\n`tokenmill recipes NAME` shows inputs and jobs; --copy FILE writes a copy.")
     if not show_all:
         print("`tokenmill recipes --all` describes every recipe.")
+
+
+def _select_main(rows: Sequence[Mapping[str, str]]) -> list[Mapping[str, str]]:
+    """Return the rows of the main shipped recipes, followed by those of the user's own recipes."""
+    shipped = {row["file"]: row for row in rows if is_shipped(row["file"])}
+    selected: list[Mapping[str, str]] = []
+    for name in _MAIN_RECIPES:
+        file = find_recipe(name)  # grpo is another name of verifiable-rewards
+        if file in shipped:
+            selected.append({**shipped[file], "name": name})
+    return [*selected, *(row for row in rows if row["file"] not in shipped)]
 
 
 def _natural_order(name: str) -> tuple[str, float]:

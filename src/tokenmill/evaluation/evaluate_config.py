@@ -56,8 +56,7 @@ class GenerativeConfig:
     trained_prompt: bool | Literal["own_rows"] = added(False)
     """Add the system prompt and template options that the model was fine-tuned with to chats without them.
 
-    ``own_rows``, the default of new runs, adds them only to your own data, so that published benchmarks keep
-    their prompts.
+    ``own_rows`` adds them only to your own data, so that published benchmarks keep their prompts.
     """
     system_prompt: str | None = added(None)
     """System message for those rows of your own data that have none.

@@ -88,10 +88,7 @@ class GenerateConfig:
     with the model's chat template.
     """
     trained_prompt: bool = added(False)
-    """Add the system prompt and template options of the model's fine-tuning to chats that lack them.
-
-    New runs set this to true.
-    """
+    """Add the system prompt and template options of the model's fine-tuning to chats that lack them."""
     max_new_tokens: int = 64
     """Maximum tokens per continuation. It is shorter if it reaches the model's context length."""
     stops: tuple[str, ...] = ()

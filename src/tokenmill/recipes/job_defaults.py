@@ -35,6 +35,19 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
     return draft
 
 
+def list_usual_defaults(config_class: type[Any]) -> dict[str, Any]:
+    """Return the defaults that a recipe gives a config class in place of the class's own, for the manual."""
+    values: dict[str, Any] = {}
+    # The classes are known by name, since importing them would slow every command down.
+    class_name = config_class.__name__ if config_class.__module__.startswith("tokenmill.") else None
+    if class_name == "PrepareConfig":
+        values["max_tokens"] = "auto"  # written by ``row_lengths``
+    for default in _NEW_JOB_DEFAULTS:
+        if default.documented_for == class_name:
+            values |= default.values
+    return values
+
+
 def use_newest_samples(draft: RecipeDraft) -> RecipeDraft:
     """Replace ``sample://pages`` in the inputs with the name of its second version.
 
@@ -148,6 +161,11 @@ class _JobDefault:
     values: Mapping[str, Any]
     section: str = ""
     """The config key under which the values are added. Empty means the top level."""
+    documented_for: str = ""
+    """The name of the config class for which the manual shows these values as the defaults.
+
+    It is empty for values that only follow from another option.
+    """
 
     def add_to(self, config: Mapping[str, Any]) -> Mapping[str, Any]:
         if self.section:
@@ -157,18 +175,21 @@ class _JobDefault:
 
 _NEW_JOB_DEFAULTS = (
     _JobDefault(_tokenizes_listed_sources, {"sources_as_listed": True}),
-    _JobDefault(_splits_rows, {"heldout_by": "near_copies"}),
+    _JobDefault(_splits_rows, {"heldout_by": "near_copies"}, documented_for="PrepareConfig"),
     _JobDefault(
         _splits_without_share,
         {"min_heldout_questions": _MIN_HELDOUT_QUESTIONS, "use_validation_split": True},
+        documented_for="PrepareConfig",
     ),
     _JobDefault(_tunes_with_interval, {"heldout_points": 0}),
-    _JobDefault(_is_export, {"prompt_defaults": "template"}),
-    _JobDefault(_generates_from_chats, {"trained_prompt": True}),
-    _JobDefault(_is_export, {"exact_tokenizer": True}),
-    _JobDefault(_answers_requests, {"trained_prompt": True}),
+    _JobDefault(_is_export, {"prompt_defaults": "template"}, documented_for="ModelExportConfig"),
+    _JobDefault(_generates_from_chats, {"trained_prompt": True}, documented_for="GenerateConfig"),
+    _JobDefault(_is_export, {"exact_tokenizer": True}, documented_for="ModelExportConfig"),
+    _JobDefault(_answers_requests, {"trained_prompt": True}, documented_for="BatchConfig"),
     _JobDefault(_is_judged, {"num_samples": 1}),
     _JobDefault(_samples_repeatedly, {"temperature": SAMPLING_TEMPERATURE}, section="sampling"),
-    _JobDefault(_may_sample_equal_ids, {"seed_by_position": True}),
-    _JobDefault(_evaluates_items, {"trained_prompt": "own_rows"}, section="writing"),
+    _JobDefault(_may_sample_equal_ids, {"seed_by_position": True}, documented_for="BatchConfig"),
+    _JobDefault(
+        _evaluates_items, {"trained_prompt": "own_rows"}, section="writing", documented_for="GenerativeConfig"
+    ),
 )

@@ -14,7 +14,9 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes
 from tokenmill.cli import app
+from tokenmill.cli.dashboard.job_options import list_defaults
 from tokenmill.cli.editing import schemas
+from tokenmill.cli.editing.keys import format_yaml, list_keys
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.loading import _RecipeFile
@@ -172,3 +174,21 @@ def test_custom_schema_comment_in_a_recipe_is_not_replaced():
 def test_replacing_the_schema_comment_keeps_other_lines_with_any_line_ending(end):
     lines = [schemas.format_schema_line("recipe"), "name: a"]
     assert schemas.with_schema_line(end.join(lines), "recipe").splitlines() == lines
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(("name", "job"), [("sft", "examples"), ("export", "export")])
+def test_documented_defaults_are_those_that_a_recipe_gives_its_job(name, job):
+    [loaded] = [each for each in recipes.load_recipe(name, need_inputs=False).jobs if each.name == job]
+    written = yaml_values.load_yaml(recipes.find_recipe(name)).mapping
+    prefix = f"jobs.{job}.config."
+    keys = {key.name.removeprefix(prefix): key for key in list_keys(schemas.load_schema("recipe"), written)}
+    added = loaded.config.keys() - written["jobs"][job].get("config", {}).keys()
+    assert added
+    assert {key: keys[key].default for key in added} == {
+        key: format_yaml(loaded.config[key]) for key in added
+    }
+
+
+def test_record_of_a_job_that_omits_a_key_is_shown_with_the_default_of_its_class():
+    assert list_defaults("tokenmill.alignment.prepare.run", {})["heldout_by"] == "first_question"

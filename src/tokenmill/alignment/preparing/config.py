@@ -28,14 +28,14 @@ class PrepareConfig:
     max_tokens: int | Literal["auto"] = 2048
     """Maximum tokens of a prompt plus one answer.
 
-    Longer rows are dropped and counted, unless ``truncation`` is set. ``auto``, which new runs use: as many
-    as the rows need, up to the context of the model in the input ``context_from``. The run is then refused if
-    more than a twentieth of the rows are dropped.
+    Longer rows are dropped and counted, unless ``truncation`` is set. The model's context is read from the
+    input ``context_from``. ``auto``: as many as the rows need, up to the model's context. The run is then
+    refused if more than a twentieth of the rows are dropped.
     """
     reserved_tokens: int = added(0)
     """Tokens of the context that ``max_tokens: auto`` leaves free for a sampled answer.
 
-    For prompts, a new run sets this to the ``max_new_tokens`` of the job that samples the answers.
+    For prompts, the default is the ``max_new_tokens`` of the job that samples the answers.
     """
     truncation: Literal["none", "keep_start", "keep_end"] = added("none")
     """The part of a too long row that is kept, like TRL's ``truncation_mode``.
@@ -70,7 +70,7 @@ class PrepareConfig:
     inherit_prompt: bool = added(True)
     """Inherit the system prompt, template options and column names from the input ``earlier_stage``.
 
-    They apply only where the rows and this config have none. In a new run, ``earlier_stage`` is the model to
+    They apply only where the rows and this config have none. By default, ``earlier_stage`` is the model to
     be fine-tuned, unless ``system_prompt`` is set to an empty text.
     """
     source_weights: Mapping[str, float] | tuple[float, ...] | None = added(None)
@@ -118,15 +118,15 @@ class PrepareConfig:
     heldout_by: Literal["first_question", "near_copies"] = added("first_question")
     """The rule for which rows are kept together on one side of the held-out split.
 
-    ``near_copies``, which new runs use: questions that are nearly equal apart from a shared template, or that
-    have the same answer and differ by a greeting, a typo or a few words. Neither side is then left empty.
+    ``near_copies``: questions that are nearly equal apart from a shared template, or that have the same
+    answer and differ by a greeting, a typo or a few words. Neither side is then left empty.
     ``first_question``: rows whose first question is exactly the same.
     """
     min_heldout_questions: int = added(0)
     """Minimum number of groups of near-copies to hold out, even if ``heldout_share`` chooses fewer.
 
-    It is capped at a sixth of all groups, but the cap is at least 6 if there are 24 or more. New runs use 50,
-    unless you set the share.
+    It is capped at a sixth of all groups, but the cap is at least 6 if there are 24 or more. If you set the
+    share, the default is 0.
     """
     num_heldout_rows: int = added(0)
     """Hold out this many random rows instead of ``heldout_share``, like ``train_test_split`` in datasets.
@@ -137,7 +137,7 @@ class PrepareConfig:
     use_validation_split: bool = added(False)
     """Hold out the data set's own validation split, if it has one, instead of ``heldout_share``.
 
-    New runs do so, unless you set the share.
+    If you set the share, the default is false.
     """
     reader: ReaderConfig = field(default_factory=ReaderConfig)
     """Format and encoding of the files."""

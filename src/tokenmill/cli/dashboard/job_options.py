@@ -57,7 +57,8 @@ def list_defaults(entry: str, config: Mapping[str, Any]) -> dict[str, str]:
     shipped schema, since importing an entry would import torch or the user's code.
     """
     prefix = "jobs.job.config."
-    keys = list_keys(_load_schema("recipe"), {"jobs": {"job": {"entry": entry, "config": config}}})
+    recipe = {"jobs": {"job": {"entry": entry, "config": config}}}
+    keys = list_keys(_load_schema("recipe"), recipe, is_stored=True)
     return {
         key.name.removeprefix(prefix): key.default
         for key in keys

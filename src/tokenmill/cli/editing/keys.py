@@ -40,13 +40,14 @@ class DescribedKey:
     """
 
 
-def list_keys(schema: Schema, written: Mapping[str, Any]) -> list[DescribedKey]:
+def list_keys(schema: Schema, written: Mapping[str, Any], *, is_stored: bool = False) -> list[DescribedKey]:
     """Return the leaf keys of a schema, with the values that the mapping ``written`` gives them.
 
-    Optional sections that are turned off are listed too.
+    Optional sections that are turned off are listed too. With ``is_stored``, the defaults are those of a
+    job's record, into which the recipe's own defaults have already been written.
     """
     keys = walk_keys(schema, schema["definitions"], written)
-    return [_describe(key) for key in keys if key.is_innermost or key.is_off]
+    return [_describe(key, is_stored) for key in keys if key.is_innermost or key.is_off]
 
 
 def list_recipe_keys(schema: Schema, recipe: Mapping[str, Any]) -> list[DescribedKey]:
@@ -99,8 +100,10 @@ def format_yaml(value: Any) -> str:
     return yaml_values.format_value(value, "a recipe")
 
 
-def _describe(key: SchemaKey) -> DescribedKey:
+def _describe(key: SchemaKey, is_stored: bool) -> DescribedKey:
     schema = key.schema
+    if is_stored and "x-stored-default" in schema:
+        schema = schema | {"default": schema["x-stored-default"]}
     # `entry` and `kind` list the shipped names, but may also accept any string, such as a user's own class.
     takes_any_name = list_members(schema)[-1].get("type") == "string"
     is_free_name = takes_any_name and key.path[-1] in ("entry", "kind")

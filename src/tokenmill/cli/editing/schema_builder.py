@@ -12,12 +12,14 @@ from tokenmill.cli.editing.docstrings import read_declarations, summarize
 from tokenmill.config.values import plain
 from tokenmill.config.yaml_values import format_value
 from tokenmill.recipes.flags.key_schema import Schema, TypeSchemaBuilder
+from tokenmill.recipes.job_defaults import list_usual_defaults
 
 
 class SchemaBuilder(TypeSchemaBuilder):
     """Builds the schemas for editors and the manual.
 
-    A required key can be recognized only by its missing ``default``.
+    A required key can be recognized only by its missing ``default``. If recipes give a key another default
+    than its class does, ``x-stored-default`` has the class's, which applies to a stored job without the key.
     """
 
     def _describe_class(self, cls: type[Any]) -> Schema:
@@ -25,6 +27,9 @@ class SchemaBuilder(TypeSchemaBuilder):
 
     def _describe_field(self, cls: type[Any], item: dataclasses.Field[Any]) -> Schema:
         described = _describe_default(item)
+        usual_defaults = list_usual_defaults(cls)
+        if item.name in usual_defaults:
+            described = {"default": usual_defaults[item.name], "x-stored-default": described["default"]}
         _, docstring = read_declarations(cast("Any", cls))[item.name]
         if docstring:
             described["description"] = docstring.replace("``", "`")

@@ -51,7 +51,7 @@ class BatchConfig:
     trained_prompt: bool = values.added(False)
     """Add the system prompt and template options of the model's fine-tuning to chats that lack them.
 
-    A new run sets this to true, unless ``system`` is set to an empty text. An endpoint that is
+    If ``system`` is set to an empty text, the default is false. An endpoint that is
     ``tokenmill serve`` adds them itself, and false tells it not to.
     """
     column: str = "answer"
@@ -84,7 +84,7 @@ class BatchConfig:
     seed_by_position: bool = values.added(False)
     """Seed a row's samples by its position in the input as well as by its id, so that equal ids may differ.
 
-    A new run sets this to true if it samples answers to the user's own input, or sets ``num_samples``.
+    For the output of another job, the default is false unless ``num_samples`` is set.
     """
     max_rows: int = 64
     """Number of answers that are generated concurrently when the job loads the model from a checkpoint.

@@ -129,7 +129,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "max-length": StandardOption(
         "N",
-        "Drop rows with more tokens. In most fine-tuning recipes, the default follows the rows.",
+        "Drop rows with more tokens.",
         "examples:max_tokens size:seq_len training:seq_len",
         "max-seq-length max-seq-len cutoff-len",
         is_for_all=True,

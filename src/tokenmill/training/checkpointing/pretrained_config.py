@@ -89,14 +89,13 @@ class ModelExportConfig:
     prompt_defaults: Literal["template", "modelfile", "none"] = added("modelfile")
     """Place where the export stores the fine-tuning's system prompt and template options as defaults.
 
-    ``template`` puts them into the chat template and into Ollama's files, and is the value that new runs get.
+    ``template`` puts them into the chat template and into Ollama's files.
     ``modelfile`` puts them only into Ollama's Modelfile. ``none`` leaves them out.
     """
     exact_tokenizer: bool = added(False)
     """Replace the tokenizer's class in an exported folder if it might change the tokenization.
 
     With a model's own class, transformers 5 skips steps of some ``tokenizer.json`` files, such as SmolLM2's.
-    New runs set this to true.
     """
     context_len: int = added(0)
     """Context length that the export declares. 0 uses the length that the model was trained on."""
