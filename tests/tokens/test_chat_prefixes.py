@@ -32,6 +32,7 @@ LAST_QUESTION = (
     "{% set index = (messages|length - 1) - loop.index0 %}{% if ns.open and m.role == 'user' %}"
     "{% set ns.open = false %}{% set ns.at = index %}{% endif %}{% endfor %}"
 )
+PROMPT_IN_LOOP = template().replace("{% endfor %}{% if ", "{% if loop.last and ") + "{% endfor %}"
 UNUSUAL = {
     "skips": template(
         "{% if messages[0].role == 'system' %}{% set messages = messages[1:] %}{% endif %}"
@@ -56,6 +57,12 @@ UNUSUAL = {
     ),
     "iterator": template("{% set words = ['a', 'b']|map('upper') %}", "{{ words|first }}"),
     "prompt in the head": template("{{ '!' if add_generation_prompt }}"),
+    "prompt in the loop": PROMPT_IN_LOOP,
+    "prompt with a default": (
+        "{% if not add_generation_prompt is defined %}{% set add_generation_prompt = false %}{% endif %}"
+        + template()
+    ),
+    "prompt by content": PROMPT_IN_LOOP.replace("assistant\n", "assistant\n{{ '!' if 'odd' in m.content }}"),
     "token in two pieces": template("<|", ending="|>").replace("<|start|>{{", "start|>{{"),
 }
 SOURCES = {**TEMPLATES, "built-in plain": PLAIN_TEMPLATE, "chatml": CHATML, **UNUSUAL}
@@ -96,6 +103,23 @@ def test_examples_equal_those_from_rendering_each_turn(name: str, monkeypatch: p
     monkeypatch.setattr(ChatEncoder, "render_prefixes", lambda *_: None)
     monkeypatch.setattr(ChatEncoder, "fast_ids", ChatEncoder.ids)
     assert examples == [learn(tokenizer, chat) for chat in chats]
+
+
+def test_merged_instructions_do_not_shift_the_answers() -> None:
+    exchange = ("user", "assistant")
+    roles = ("developer", *exchange, *exchange, "system", "system", "system", *exchange)
+    [(_, mask)] = learn(chat_tokenizer(CHATML), Chat(tuple(Message(role, "Hi") for role in roles)))
+    assert "".join(map(str, mask)).count("01") == 3
+
+
+@pytest.mark.parametrize("name", ["prompt in the loop", "prompt with a default"])
+def test_older_prompt_forms_need_no_rendering_for_each_turn(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chat = Chat((Message("user", "Hi"), Message("assistant", "4")) * 3)
+    monkeypatch.delattr(turns, "last_turn")
+    [(_, mask)] = learn(chat_tokenizer(SOURCES[name]), chat)
+    assert "".join(map(str, mask)).count("01") == 3
 
 
 @pytest.mark.parametrize("name", ["chatml", "built-in plain", "last question"])

@@ -257,12 +257,14 @@ class Dialect:
 def keeps_prefixes(chat: Chat) -> bool:
     """Return whether ``Dialect`` converts the messages up to any answer as it does in the whole conversation.
 
-    A developer message makes consecutive instructions merge, and a call may shorten the ids of all results.
+    A developer message makes all consecutive instructions merge, and a call may shorten all results' ids.
     """
+    has_developer = any(message.role == "developer" for message in chat.messages)
+    merging_roles = ("system", "developer") if has_developer else ()
     has_answer = False
     has_call = False
     for message in chat.messages:
-        if (message.role == "developer" and has_answer) or (message.tool_call_id and not has_call):
+        if (message.role in merging_roles and has_answer) or (message.tool_call_id and not has_call):
             return False
         has_answer |= message.role == "assistant"
         has_call |= bool(message.tool_calls)

@@ -223,9 +223,7 @@ def linked(messages: Sequence[Message], *, is_strict: bool = False) -> list[Mess
             linked_messages.append(replace(message, tool_calls=tuple(calls)))
         elif call := _take_call(waiting, message):
             linked_messages.append(replace(message, tool_call_id=call.id, name=message.name or call.name))
-        elif not is_strict or _CALL_IN_TEXT.search(
-            answer
-        ):  # the call may be written in the assistant's content
+        elif not is_strict or _CALL_IN_TEXT.search(answer):  # the call may be written in the content
             linked_messages.append(message)
         else:
             got = f"tool_call_id {message.tool_call_id!r}" if message.tool_call_id else "no unanswered call"

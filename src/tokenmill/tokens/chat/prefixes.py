@@ -15,8 +15,8 @@ This form is checked on the template's syntax tree, and not tried on sample conv
 break it. Every use of the messages and of ``loop`` must be one that this module knows. What depends on the
 conversation is checked while it is rendered:
 
-- A *search* is a loop over the messages in the head. Qwen3 has one for the last question, and DeepSeek for
-  system messages. It reports each message that it acts on. The pieces hold only for prefixes with all those.
+- A *search* is a loop over the messages in the head. Qwen3 has one for the last question. It reports each
+  message that it acts on. The pieces hold only for prefixes with all those.
 - The rendering fails if a body changes state, as Qwen's does when it numbers an image.
 """
 
@@ -57,8 +57,9 @@ def rewrite_template(tree: Any, mark: str, report: str) -> int | None:
     positions = [index for index, node in enumerate(tree.body) if isinstance(node, nodes.For)]
     if not positions:
         return None
-    head = tree.body[: positions[-1]]
+    head = [node for node in tree.body[: positions[-1]] if not _is_prompt_default(node)]
     loop, *ending = tree.body[positions[-1] :]
+    ending = [*_take_prompt_from_loop(loop), *ending]
     uses = _MessageUses(head)
     try:
         _check_no_hidden_state(tree, head)
@@ -225,6 +226,29 @@ class _MessageUses:
             case nodes.Test(node=items, name="defined" | "undefined" | "none") if self._is_list(items):
                 return 0
         return None
+
+
+def _is_prompt_default(statement: Any) -> bool:
+    """Return whether a statement runs only if ``add_generation_prompt`` is undefined, which it never is."""
+    is_defined = nodes.Test(nodes.Name(_IS_PROMPT, "load"), "defined", [], [], None, None)
+    match statement:
+        case nodes.If(test=nodes.Not(node=test), elif_=[], else_=[]):
+            return bool(test == is_defined)
+    return False
+
+
+def _take_prompt_from_loop(loop: Any) -> list[Any]:
+    """Remove a fixed generation prompt from the end of the loop's body, where Zephyr and Tulu write it.
+
+    Returns the statements that write the same prompt after the loop.
+    """
+    is_prompt = nodes.Name(_IS_PROMPT, "load")
+    match loop.body:
+        case [*others, nodes.If(test=test, body=[nodes.Output() as prompt], elif_=[], else_=[])]:
+            if test == nodes.And(_loop("last"), is_prompt) and not prompt.find(nodes.Name):
+                loop.body = others
+                return [nodes.If(is_prompt, [prompt], [], [])]
+    return []
 
 
 def _check_no_hidden_state(tree: Any, head: Sequence[Any]) -> None:
