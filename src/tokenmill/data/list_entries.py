@@ -2,6 +2,10 @@
 
 The URL filter, the word filters and the removal rules use this module for entries from options and from
 files. An entry that could never match is refused with an error that says where it is.
+
+A page must have the query parameters of a URL entry, except ``utm_*``, ``fbclid``, ``gclid``, ``msclkid``,
+``mc_cid`` and ``mc_eid``. Up to three parameters match in any order among the page's first five. More must
+begin the page's query, in the entry's order.
 """
 
 import ipaddress

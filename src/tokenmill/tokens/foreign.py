@@ -14,6 +14,10 @@ tokenizer's.
 
 Sources: NVIDIA/Megatron-LM, megatron/core/datasets/indexed_dataset.py; huggingface/datatrove,
 pipeline/tokens/tokenizer.py and context_shuffler.py; allenai/dolma, tokenizer/memmap_writer.py.
+
+datatrove can shuffle chunks of ``seq_len`` + 1 tokens, which the default packing would join. A training
+refuses that packing if the length of every ``.ds`` file of a source is a multiple of ``seq_len`` + 1, and one
+of them ends within a document. If only the lengths fit, which may be chance, ``plan`` warns.
 """
 
 import functools

@@ -15,6 +15,9 @@ function of the seed and of the shards' names and lengths. A merge is three jobs
 
 A task reads a batch of chunks shard by shard, then writes the batch. Shuffled documents are spread over their
 whole shard, so on an object store every batch reads most of each shard that it needs.
+
+On Linux, the merge evicts the ids that it writes from the page cache, as the export to Megatron's format
+does. The next job on the same node therefore reads these files from the disk.
 """
 
 import functools

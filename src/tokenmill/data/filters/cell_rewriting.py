@@ -9,6 +9,11 @@ method:
     line      The block gets the joined text, and removes or edits lines. Each line goes back into its cell.
     unknown   A user's block gets the joined text. If it changes that text, it also gets each cell. Otherwise
               it gets the cells outside the text, such as system messages.
+
+JSON is also decoded within a longer message, as between ``<tool_response>`` tags or on several lines. JSON in
+Markdown code is rewritten as code and is not decoded, and neither is a string that was cut off. A cue further
+away in the cell counts too, so a number near a key such as ``phone`` may be replaced. If that would break the
+JSON or merge two keys, the row is dropped as ``replacement_breaks_json``.
 """
 
 import bisect

@@ -4,6 +4,10 @@ The code filters and the reader of source files use this module. Language names 
 (github.com/github-linguist/linguist, languages.yml). The code itself is not inspected, so a shared extension
 maps to its most common language: ``.h`` is C, ``.m`` Objective-C, ``.pl`` Perl, ``.v`` Verilog, ``.ts``
 TypeScript and ``.cls`` TeX.
+
+A file's language is unknown if it has no known shebang, and neither linguist's common languages nor Pygments
+list its name or its last suffix. Other patterns of Pygments, such as ``Kconfig*`` and ``*.html.j2``, do not
+count, nor do keys and certificates (``*.pem``).
 """
 
 import re

@@ -3,6 +3,10 @@
 A classifier gives meaningless scores for a language that it was not trained on, so the block ``encoder``
 stops if too many documents are in other languages. ``language_code`` also serves other modules that compare
 language names.
+
+Without the metadata ``language``, an English classifier treats a text as foreign if it has 400 characters or
+more and none of "the", "and", "that" and "with". A shard fails if too many of 20 or more checked documents
+are foreign, or if its first seven are.
 """
 
 import re

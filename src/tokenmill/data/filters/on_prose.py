@@ -2,6 +2,11 @@
 
 The published rules were made for plain prose, and would drop or damage code, tables and formulas.
 ``data.pipeline`` swaps a block for its variant here, which leaves that structure as it is.
+
+The published rules on repetition, ellipses, and short or unpunctuated lines count all lines. With
+``keep_prose``, a page of only prose that fails them is judged again by its lines of over 30 characters, if
+there are at least three and they hold 80 % of the text. A thread is judged again without names, dates and
+quotations.
 """
 
 from dataclasses import replace

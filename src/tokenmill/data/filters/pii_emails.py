@@ -2,6 +2,10 @@
 
 The search starts at each ``@``. It reads the domain forwards and the local part backwards, and then lets
 ``pii_rules.narrow_email`` reject version numbers and file names.
+
+Chinese, Japanese, Korean and Thai put no space before an address. A name in these scripts is replaced if it
+is set apart and has at most four characters. Within a sentence, the last three characters are replaced if the
+domain is in such a script too.
 """
 
 import bisect

@@ -7,6 +7,10 @@ telephone number. A *cue* before it relaxes this: a word such as "call" allows m
 
 The candidates are the *runs* of digits from ``pii_numbers``. A run is first tried as one number, and then its
 *words*, the parts between spaces, are searched. Cheap tests come first, so that few runs reach the library.
+
+If a document has no region, the form of a number decides: it follows a cue, or stands in a sentence and has 9
+to 12 digits that begin with 0. To bound the time, at most 5,000 numbers of a document are checked, plus one
+per 100 characters. In very long tables, a number next to other figures is found only after a cue.
 """
 
 import re

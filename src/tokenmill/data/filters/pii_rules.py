@@ -5,6 +5,9 @@ other numbers. A *cue* is a nearby word that shows what a match is.
 
 Every search pattern begins with a literal or a character class, which ``re`` finds quickly, and only a
 bounded context is examined. So the time is linear in the text.
+
+A known issuer's card number must be near a word such as "card", or alone in a sentence. Any other card number
+must follow such a word within 20 characters.
 """
 
 import re

@@ -4,6 +4,10 @@ The readers ``csv`` and ``xlsx`` call ``find_header`` with the first rows of a f
 the same rows, so all of them search for the same usual column names, plus those that the user has given. A
 row with such a name is a candidate, and heuristics rule out the candidates that are titles or data. A table
 without any of these names is judged by its shape. A row is *wide* if it has several non-empty cells.
+
+A title is skipped if each of its rows has one cell. A wide title is skipped in two cases. If the header has
+two usual names, the title must be narrower than the header, or be one row above a blank row. If the header
+has one usual name or the text column, the title must be narrower and end with a blank row.
 """
 
 import contextlib

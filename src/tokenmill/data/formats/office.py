@@ -2,6 +2,9 @@
 
 Each file, message and readable attachment becomes one document. The conversion libraries run in a separate
 extraction process, so a file that crashes one of them or exceeds a limit does not affect the other files.
+
+An EML file that ends within a MIME part is ``damaged``, and such an mbox file counts as an interrupted
+download. A message without MIME parts has no end marker to check.
 """
 
 import base64

@@ -4,6 +4,11 @@ The line readers use this module. A file is in the encoding of its byte order ma
 UTF-8, or else in ``reader.encoding``. No encoding is guessed: a file that is none of these is refused.
 
 UTF-8 is not converted, so such a file can be split anywhere. Other files are decoded from their start.
+
+Two or more invalid bytes count as another encoding if they are over a fifth of the non-ASCII characters. A
+dataset's shard is still accepted with up to ten invalid bytes that affect at most 1 % of its texts. A file is
+not taken for UTF-16 or UTF-32 if it has neither a byte order mark nor a zero byte in its first 64 KiB, since
+every space and line end would have one.
 """
 
 import codecs

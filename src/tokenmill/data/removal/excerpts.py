@@ -3,6 +3,8 @@
 A trace is a document's URL or id, or an excerpt of its text. Excerpts are recognized by hashed n-grams: a
 string counts as a quotation if most of its n-grams occur in the removed documents. The scan of
 ``tokenmill remove`` uses ``Traces`` to find such strings, and the staging step uses it to rewrite the files.
+
+An id under 12 characters counts only after the word "document", as in ``failed on document 17``.
 """
 
 import io

@@ -3,6 +3,10 @@
 ``request`` calls ``read_list`` for each list file given to ``tokenmill remove``. A removal cannot be undone,
 and a header such as "name" would match many documents if it were taken for an entry. So this module raises an
 error when it cannot tell a header from an entry.
+
+An ambiguous first row such as ``Ann Lee`` is read as an entry, with a note. That row is refused in a
+workbook, above clear entries, or if it looks like a header: ``Full name``, or one word above entries of
+several words.
 """
 
 import re

@@ -10,6 +10,8 @@ file. The result combines these sources:
 
 A manifest is package metadata, such as pyproject.toml. Licences are joined by OR only where a tag, a manifest
 or a sentence offers the choice between all of them.
+
+A wheel's own ``.dist-info`` covers the wheel, and any other ``.dist-info`` covers only itself.
 """
 
 import posixpath

@@ -5,6 +5,9 @@ are MIT or BSD with one more clause, so even a high share of recognised words pr
 recognised licence texts are cut out, and the remaining sentences are checked. They must set no condition and
 name no other licence. In a licence file, they must also be *explained* as a copyright line, a title or a
 credit, apart from a small number of words.
+
+A header may also describe the code, so it is judged less strictly than a licence file. Apart from a copyright
+line and a quoted licence, its conditions are found only by their English wording.
 """
 
 import functools

@@ -4,6 +4,9 @@ The jobs that index robots.txt files call ``parse_robots``, and the ``consent`` 
 ``find_disallowed`` for each page. A file is reduced to plain values, which an index of many millions of sites
 can store and share. The standard library's parser cannot produce those, and in Python 3.11 it supports
 neither wildcards nor the longest-match rule.
+
+A file applies to one scheme, host and port, and up to five redirects are followed. As in Google's parser and
+protego, a two-word line like ``Disallow /private`` needs no colon, and common typos like ``Dissallow`` count.
 """
 
 import re

@@ -1,6 +1,9 @@
 """Train a tokenizer on a sample of documents and write its files, for the entry ``tokenize.run_train``.
 
 This module has the job's config, its resource estimate and its steps. ``bpe`` does the learning.
+
+The library ``tokenizers`` trains in place of tokenmill's kernels if the config has ``byte_fallback``, or a
+special token that could also be a word.
 """
 
 import math

@@ -6,6 +6,10 @@
 The fast encoder is enabled only if it agrees with ``tokenizers`` on probe texts. A job checks it again on a
 sample of its own input. ``translation`` adapts a tokenizer to it, ``added_tokens`` splits texts for it, and
 ``windows`` runs ``tokenizers`` in bounded memory.
+
+The job's sample is the beginnings of up to 32 texts of each shard. Besides texts with a newer character,
+``tokenizers`` gets those with one of 99 rare combining marks, with a byte that has no token, or with certain
+added tokens, such as one that strips the spaces around it.
 """
 
 import functools
