@@ -2,14 +2,18 @@
 
 import datetime
 import zipfile
+from dataclasses import replace
 
 import openpyxl
 import pytest
+from entries import make_recipe
 
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.formats import stored_sheets, xlsx
 from tokenmill.data.formats.account import Account, SheetStore
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import InputError
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.jobs.job import Piece
 
 SHEET = "xl/worksheets/sheet1.xml"
@@ -195,3 +199,16 @@ def test_stored_sheet_serves_later_jobs_until_the_last_one_or_a_change(tmp_path,
     monkeypatch.delattr(stored_sheets, "read_sheet")
     assert read_in_job(is_needed_later=False) == parsed
     assert len(list((tmp_path / "sheets").iterdir())) == 1  # that of the old workbook
+
+
+def test_driver_deletes_the_stored_sheets_that_jobs_have_left(tmp_path):
+    (tmp_path / "input").mkdir()
+    (tmp_path / "input" / "a.txt").write_text("a line\n")
+    recipe = make_recipe(tmp_path / "input", shards=1)
+    recipe = replace(recipe, jobs=recipe.jobs[:1])
+    run_recipe(recipe, str(tmp_path / "run"), LocalExecutor())
+    sheets = tmp_path / "run" / "sheets"
+    sheets.mkdir()
+    (sheets / f"{'0' * 64}.zst").write_text("personal data")
+    run_recipe(recipe, str(tmp_path / "run"), LocalExecutor())
+    assert not sheets.exists()

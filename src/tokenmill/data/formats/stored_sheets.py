@@ -2,7 +2,8 @@
 
 The first job that reads a sheet writes ``RUN/sheets/DIGEST.zst``, and the last one deletes it. The digest is
 that of the workbook's bytes and the option ``sheet``, so a changed workbook never gets old rows. The file is
-only a cache: a job that does not find it parses the workbook. ``gc`` and ``remove`` delete it too.
+only a cache: a job that does not find it parses the workbook. The driver deletes what is left at the end of
+the run, and so do ``gc`` and ``remove``.
 """
 
 import contextlib

@@ -61,6 +61,8 @@ from tokenmill.run_folder.changes import renew_plan
 from tokenmill.run_folder.files.bases import refresh_bases
 from tokenmill.run_folder.files.latest import refresh_latest, show_latest
 from tokenmill.run_folder.files.logs import discard_logs_of_deleted_run, upload_closed_logs, uploading_logs
+from tokenmill.run_folder.files.paths import SHEET_FILE, SHEETS
+from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.graph import Node, lay_out, refuse_foreign
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import excused_jobs
@@ -158,6 +160,9 @@ def run_recipe(
             poll_until_done(driver, run_url, on_change, should_leave)
         for name in nodes.keys() - linked:  # update latest/ for the jobs that step 5 left out
             show_latest(nodes[name].folder.url)
+        # 7. Delete the copies of input sheets that are left, as after two jobs have read one together.
+        if not detach:
+            Remover(run_url, SHEET_FILE).remove_tree(SHEETS)
     _raise_failures(driver, run_url, failed_before, detach=detach, is_successor=is_successor)
     # Step 3 lets a half-done merge finish although a removal is missing, since `remove` needs it finished.
     if list_earlier_runs(recipe) and not (detach or is_successor):
