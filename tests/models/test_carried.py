@@ -26,6 +26,7 @@ from training_programs import changed, write_tokens
 from training_runs import one, two
 
 import tokenmill
+from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.executors.references.named_files import load_hardware
@@ -427,6 +428,18 @@ def test_carried_tensors_reach_an_object_store_and_come_back(published, tmp_path
     assert read_index(copy.url)["format_version"] == 2  # which earlier releases read
     export(tmp_path / "out", imported, copy)
     assert_same_bits(select_untrained(read_tensors(tmp_path / "out")), untrained)
+
+    # An export to the store has the same files as a local one.
+    for name in export(f"{s3_base}/out", imported, copy).names:
+        assert storage.read_bytes(f"{s3_base}/out/{name}") == (tmp_path / "out" / name).read_bytes()
+
+
+def test_export_to_a_local_folder_needs_no_space_in_tmpdir(published, tmp_path, monkeypatch):
+    published("qwen")
+    model = open_model(run_import(tmp_path))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    exported = export_model(ModelExportConfig(), model, None, str(tmp_path / "out"))
+    assert {file.name for file in (tmp_path / "out").iterdir()} == set(exported.names)
 
 
 def test_damaged_carried_file_is_not_copied_and_a_record_needs_its_tensors(published, tmp_path):

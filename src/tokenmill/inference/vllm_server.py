@@ -34,7 +34,7 @@ from tokenmill.inference.vllm_config import CHECKED_VERSION, VllmConfig, check_m
 from tokenmill.models.carried import omits_unused
 from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.huggingface.carried_export import CarriedExport
-from tokenmill.models.huggingface.convert import stream_hf_files
+from tokenmill.models.huggingface.convert import WeightsOutput, stream_hf_files
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Task
@@ -248,7 +248,12 @@ class VllmServer:
         # The published class of a model that transformers runs cannot be loaded without its encoders.
         carried = CarriedExport(source) if omits_unused(source.state.model) else None
         files = stream_hf_files(
-            model_config, read, seq_len=seq_len, dtype=dtype, file_bytes=_FILE_BYTES, carried=carried
+            model_config,
+            read,
+            seq_len=seq_len,
+            dtype=dtype,
+            files=WeightsOutput(max_bytes=_FILE_BYTES, folder_url=str(self._weights)),
+            carried=carried,
         )
         for name, parts in files:
             with storage.OutputFile(str(self._weights / name), replaces=True) as file:

@@ -15,7 +15,7 @@ from tokenmill.models.checkpoint.safetensors_writer import (
     sort_like_library,
     stream_file,
 )
-from tokenmill.models.huggingface.convert import hf_files, shapes_of, stream_hf_files
+from tokenmill.models.huggingface.convert import WeightsOutput, hf_files, shapes_of, stream_hf_files
 from tokenmill.models.huggingface.quantise import Nf4
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
@@ -54,7 +54,10 @@ def test_export_frees_each_tensor_before_it_reads_the_next(packing):
         earlier.append(StorageWeakRef(weight.untyped_storage()))
         return weight
 
-    for _, parts in stream_hf_files(CONFIG, read, seq_len=8, dtype=torch.float32, packing=packing):
+    files = WeightsOutput()
+    for _, parts in stream_hf_files(
+        CONFIG, read, seq_len=8, dtype=torch.float32, files=files, packing=packing
+    ):
         deque(parts, maxlen=0)
     assert len(earlier) == len(shapes)
 

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from tokenmill import storage
 from tokenmill.errors import StorageError
 
 DTYPE_CODES = {
@@ -73,9 +74,15 @@ def sort_like_library(templates: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 class TensorSpool:
-    """A temporary file for tensors whose templates are known only after they have been computed."""
+    """A temporary file for tensors whose templates are known only after they have been computed.
 
-    def __init__(self) -> None:
+    The file can take gigabytes, for which a node's ``TMPDIR`` is often too small. So it is created in
+    ``folder_url``, the folder that the tensors will be written to, if that is given and local.
+    """
+
+    def __init__(self, folder_url: str = "") -> None:
+        is_local = bool(folder_url) and storage.is_local(folder_url)
+        self._folder = str(storage.local_path(folder_url)) if is_local else None
         self._file: io.BufferedRandom | None = None
         self._entries: dict[str, tuple[int, Tensor]] = {}  # each tensor's offset and template
 
@@ -87,16 +94,19 @@ class TensorSpool:
         """
         template = torch.empty(values.shape, dtype=values.dtype, device="meta")
         try:
-            self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115  # ``close`` closes it
+            if self._file is None:
+                if self._folder:
+                    storage.make_folders(self._folder)
+                self._file = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115  # ``close`` closes it
             self._entries[name] = (self._file.tell(), template)
             self._file.write(_view_bytes(values))
             self._file.flush()
         except OSError as error:
             raise StorageError(
                 "could not write a temporary file of weights",
-                where=tempfile.gettempdir(),
+                where=self._folder or tempfile.gettempdir(),
                 got=str(error),
-                fix="set TMPDIR to a folder with more free space",
+                fix="free some space there" if self._folder else "set TMPDIR to a larger disk",
             ) from error
         return template
 

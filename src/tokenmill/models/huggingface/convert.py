@@ -84,6 +84,7 @@ _EMBEDDING = "embed_tokens.weight"
 _INV_FREQ = "rotary_emb.inv_freq"
 """Suffix of the RoPE frequencies in old files. They are ignored, since the config determines them."""
 _DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
+_FILE_BYTES = 5_000_000_000
 _NUM_EXPERT_STACKS = 3
 """Number of tensors in which a block stacks the matrices of its experts: gate, up and down."""
 
@@ -449,11 +450,21 @@ def exact_names_of(config: TransformerConfig) -> set[str]:
         return exact_names(Transformer(config))
 
 
+@dataclass(frozen=True, kw_only=True)
+class WeightsOutput:
+    """The size and the destination of an export's weight files."""
+
+    max_bytes: int = _FILE_BYTES
+    """The maximum size of the tensors in one file, before quantisation."""
+    folder_url: str = ""
+    """The folder that the caller writes the files to. The ``TensorSpool`` is created there too."""
+
+
 def hf_files(
-    config: TransformerConfig, read: Callable[[str], Tensor], **options: Any
+    config: TransformerConfig, read: Callable[[str], Tensor], *, file_bytes: int = _FILE_BYTES, **options: Any
 ) -> Iterator[tuple[str, bytes]]:
     """Yield the files of ``stream_hf_files``, each whole in memory. This suits only a small model."""
-    for name, parts in stream_hf_files(config, read, **options):
+    for name, parts in stream_hf_files(config, read, files=WeightsOutput(max_bytes=file_bytes), **options):
         yield name, b"".join(parts)
 
 
@@ -463,7 +474,7 @@ def stream_hf_files(
     *,
     seq_len: int,
     dtype: torch.dtype,
-    file_bytes: int = 5_000_000_000,
+    files: WeightsOutput,
     packing: QuantisedFormat | None = None,
     carried: CarriedExport | None = None,
 ) -> Iterator[tuple[str, FileParts]]:
@@ -474,7 +485,7 @@ def stream_hf_files(
         read: a function that returns a parameter by name.
         seq_len: the training sequence length.
         dtype: the dtype of the stored tensors. Tensors that need float32, such as a router's bias, keep it.
-        file_bytes: the maximum size of the tensors in one file, before quantisation.
+        files: the size and the destination of the weight files.
         packing: the format to which the weights of linear layers are quantised. None stores them in
             ``dtype``.
         carried: the published tensors that the model's checkpoint carries, if they are to be exported.
@@ -507,24 +518,25 @@ def stream_hf_files(
     family = FAMILIES.get(decoder_config(content, where=CONFIG_NAME).get("model_type", ""))
     listed = [tensor_set for tensor_set in tensor_sets if not is_unlisted(tensor_set.mtp_name, family)]
     unlisted = [tensor_set for tensor_set in tensor_sets if is_unlisted(tensor_set.mtp_name, family)]
-    yield from _weight_files(_file_groups(listed, dtype.itemsize, file_bytes), unlisted)
+    groups = _file_groups(listed, dtype.itemsize, files.max_bytes)
+    yield from _weight_files(groups, unlisted, files.folder_url)
     yield CONFIG_NAME, iter([_dump(content)])
 
 
 def _weight_files(
-    groups: Sequence[Sequence[TensorSet]], unlisted: Sequence[TensorSet]
+    groups: Sequence[Sequence[TensorSet]], unlisted: Sequence[TensorSet], folder_url: str
 ) -> Iterator[tuple[str, FileParts]]:
     """Yield a file for each group of tensors, one for the unlisted MTP tensors, and then the index."""
     weight_map: dict[str, str] = {}
     total_bytes = 0
     for number, group in enumerate(groups, start=1):
         file = ONE_FILE if len(groups) == 1 else f"model-{number:05d}-of-{len(groups):05d}.safetensors"
-        with _open_weight_file(group) as (templates, parts):
+        with _open_weight_file(group, folder_url) as (templates, parts):
             total_bytes += sum(template.nbytes for template in templates.values())
             weight_map |= dict.fromkeys(templates, file)
             yield file, parts
     if unlisted:
-        with _open_weight_file(unlisted) as (_, parts):
+        with _open_weight_file(unlisted, folder_url) as (_, parts):
             yield MTP_FILE, parts
     if len(groups) > 1 or unlisted:  # without an index, vLLM reads every safetensors file of the folder
         index = {"metadata": {"total_size": total_bytes}, "weight_map": dict(sorted(weight_map.items()))}
@@ -532,7 +544,9 @@ def _weight_files(
 
 
 @contextlib.contextmanager
-def _open_weight_file(tensor_sets: Iterable[TensorSet]) -> Iterator[tuple[dict[str, Tensor], FileParts]]:
+def _open_weight_file(
+    tensor_sets: Iterable[TensorSet], folder_url: str
+) -> Iterator[tuple[dict[str, Tensor], FileParts]]:
     """Yield the templates of a file's tensors by name, and the file's content.
 
     The file's header needs all dtypes and shapes. So sets without a template, such as quantized matrices, are
@@ -540,7 +554,7 @@ def _open_weight_file(tensor_sets: Iterable[TensorSet]) -> Iterator[tuple[dict[s
     """
     templates: dict[str, Tensor] = {}
     deferred: dict[str, TensorSet] = {}
-    with contextlib.closing(TensorSpool()) as spool:
+    with contextlib.closing(TensorSpool(folder_url)) as spool:
         for tensor_set in tensor_sets:
             if tensor_set.template is None:
                 templates |= {name: spool.add(name, value) for name, value in tensor_set.make().items()}

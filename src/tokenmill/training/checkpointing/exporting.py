@@ -30,6 +30,7 @@ from tokenmill.models.huggingface.carried_export import CarriedExport
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
     HfModel,
+    WeightsOutput,
     apply_mup_factor,
     exact_names_of,
     fold_mup_factors,
@@ -171,7 +172,17 @@ def export_model(
         exported = _export_gguf(config, gguf, read, dtype, prompt.defaults, _prompt_for_card(config, opened))
     else:
         names = []
-        for name, parts in _build_folder(config, opened, tokenizer, read, dtype, prompt.defaults, carried):
+        packing = _choose_packing(dtype, opened, sizes)
+        model_files = stream_hf_files(
+            sizes,
+            read,
+            seq_len=seq_len,
+            dtype=torch.bfloat16 if packing else getattr(torch, dtype),
+            files=WeightsOutput(max_bytes=config.file_bytes, folder_url=folder),
+            packing=packing,
+            carried=carried,
+        )
+        for name, parts in _build_folder(config, opened, tokenizer, model_files, prompt.defaults, carried):
             with storage.OutputFile(storage.join(folder, name), replaces=True) as file:
                 file.writelines(parts)
             names.append(name)
@@ -268,25 +279,13 @@ def _build_folder(
     config: ModelExportConfig,
     opened: Checkpoint,
     tokenizer: Tokenizer | None,
-    read: Callable[[str], Tensor],
-    dtype: str,
+    model_files: Iterator[tuple[str, FileParts]],
     defaults: PromptDefaults,
     carried: CarriedExport,
 ) -> Iterator[tuple[str, FileParts]]:
     """Yield the name and the content of each file of a Hugging Face folder."""
     sizes = TransformerConfig(**opened.state.model)
     seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
-    packing = _choose_packing(dtype, opened, sizes)
-    torch_dtype = torch.bfloat16 if packing else getattr(torch, dtype)
-    model_files = stream_hf_files(
-        sizes,
-        read,
-        seq_len=seq_len,
-        dtype=torch_dtype,
-        file_bytes=config.file_bytes,
-        packing=packing,
-        carried=carried,
-    )
     # llama.cpp's converter recognizes Phi-4 by its tokenizer's class, which transformers ignores for phi3.
     is_exact = (
         config.exact_tokenizer
