@@ -112,7 +112,7 @@ MINIMUM = (
     "Let x, y and z be positive real numbers such that {}. Find the smallest value of x^4 + 4y^2 + 4z^4."
 ).format
 RATIO = (
-    "def divide_first_even_by_last(row): row = [int(el) for el in row if el is not None]; "
+    "def divide_first_even_by_last(row): "
     "first = next((el for el in row if el % 2 == 0), -1); last = max(row); return round(first {} last, 2)"
 ).format
 
@@ -171,6 +171,26 @@ def test_variation_of_other_items_is_found_with_other_names_and_numbers():
     index = index_rows([*rows, *({"question": BAKER(number, 3)} for number in range(120))])
     assert find_ids(index, story("Eve", 8, 6, 4, questions[0])) == [questions[0]]
     assert find_ids(index, story("Ann", 7, 5, 3, "What did they all weigh?")) == []
+
+
+def test_puzzle_full_of_names_is_found_with_other_names_but_not_with_its_own_in_other_places():
+    def puzzle(names, relations):
+        clues = (f"{names[n]} came {relation} {names[n + 1]}." for n, relation in enumerate(relations))
+        runners = ", ".join(sorted(names))
+        return f"A race around the old lake had only these five runners: {runners}. {' '.join(clues)}"
+
+    names = ["Ann", "Bob", "Cem", "Dee", "Eli"]
+    orders = list(itertools.product(("before", "after", "with"), repeat=4))[::4]
+    rows = [{"question": puzzle(names, order), "id": " ".join(order)} for order in orders]
+    index = index_rows([*rows, *({"question": BAKER(number, 3)} for number in range(220))])
+    assert find_ids(index, puzzle(["Pia", "Quin", "Raj", "Sam", "Tom"], orders[-1])) == [rows[-1]["id"]]
+    assert find_ids(index, puzzle(names[::-1], orders[0])) == []
+
+
+def test_call_of_a_program_is_found_without_the_program():
+    arguments = "{ 'red': [1, 2, 3, 4], 'green': [5, 6, 7, 8], 'blue': [9, 10, 11, 12], 'black': [] }"
+    index = index_rows([{"code": "def f(d): return len(d)", "input": arguments, "output": "4"}])
+    assert find_ids(index, f"assert f({arguments}) == 4") == ["row 1"]
 
 
 def test_long_template_with_other_numbers_is_another_problem_even_in_a_large_set():
@@ -292,7 +312,7 @@ def test_question_that_leaks_often_without_its_instruction_is_no_boilerplate(cop
         ({"pair": {"source": LONG, "lang": "en"}}, ("row 3", LONG, ())),
         ({"source": "q", "target": "a", "lang": "en"}, ("row 3", "q", ("a",))),
         ({"text": "q", "source": "a web forum", "label": "billing"}, ("row 3", "q", ("billing",))),
-        ({"code": "q", "input": "[1]", "output": "a"}, ("row 3", "q", ("a", "[1]", "[1] == a"))),
+        ({"code": "q", "input": "[1]", "output": "a"}, ("row 3", "q", ("a", "[1]", "([1]) == a"))),
         ({"input": "q", "code": "a", "target": 4}, ("row 3", "q", ("a", "4"))),
         ({"text": "q", "label": "1"}, ("row 3", "q", ())),
         ({"instruction": "q", "input": "more", "output": "a"}, ("row 3", "q\nmore", ("a",))),

@@ -64,6 +64,7 @@ LIMITS: dict[str, dict[str, Any]] = {
     "25 words, with other numbers": {"at_least": 90},
     "25 words, with other names and numbers": {"at_least": 90},
     "answer of 20 words, alone": {"at_least": 90},
+    "answer of 25 words, with other numbers": {},
     "training set": {"at_most": 1},
     "training set, with its repeats of test items": {},
     "other half of the test set": {"at_most": 1},
@@ -252,6 +253,11 @@ def read_real_documents(data: Path) -> list[str]:
     return [*filter(None, pages), *pieces][:NUM_REAL_DOCUMENTS]
 
 
+def change_numbers(text: str, chance: random.Random) -> str:
+    """Return a text in which each number is a little larger."""
+    return re.sub(r"\d+", lambda number: str(int(number[0]) + chance.randint(1, 9)), text)
+
+
 def list_forms(row: Record, benchmark: Benchmark, chance: random.Random) -> Iterator[tuple[str, str]]:
     """Yield each form in which a row is planted, with its name in ``LIMITS``."""
     question = benchmark.question(row)
@@ -273,7 +279,7 @@ def list_forms(row: Record, benchmark: Benchmark, chance: random.Random) -> Iter
         yield "question of 6 words, with its answer", f"Q: {question}\nA: {answer}"
     if num_words >= 25:
         yield "25 words, with a word inserted per ten", inserted
-        renumbered = re.sub(r"\d+", lambda number: str(int(number[0]) + chance.randint(1, 9)), question)
+        renumbered = change_numbers(question, chance)
         if renumbered != question:
             yield "25 words, with other numbers", renumbered
         # A name is a capitalised word that occurs inside a sentence.
@@ -283,6 +289,9 @@ def list_forms(row: Record, benchmark: Benchmark, chance: random.Random) -> Iter
     answer = re.sub("<<.*?>>", "", answer)  # GSM8K's marks for a calculator
     if len(answer.split()) >= 20:
         yield "answer of 20 words, alone", answer
+    renumbered = change_numbers(answer, chance)
+    if len(answer.split()) >= 25 and renumbered != answer:
+        yield "answer of 25 words, with other numbers", renumbered
 
 
 def build_ours(rows: Sequence[Record], _benchmark: Benchmark) -> Judge:
@@ -317,9 +326,9 @@ def build_peer(rows: Sequence[Record], benchmark: Benchmark) -> Judge:
     return lambda texts: [block.filter(Document(text=text, id="")) is not True for text in texts]
 
 
-def split_rows(rows: Sequence[Record]) -> tuple[list[Record], list[Record]]:
-    """Divide rows in two. HellaSwag's rows of one video quote each other, so they stay together."""
-    sources = [row.get("source_id", number) for number, row in enumerate(rows)]
+def split_rows(benchmark: Benchmark, rows: Sequence[Record]) -> tuple[list[Record], list[Record]]:
+    """Divide rows in two. Rows with one question stay together, as do HellaSwag's rows of one video."""
+    sources = [row.get("source_id", benchmark.question(row)) for row in rows]
     test_sources = set(list(dict.fromkeys(sources))[::2])
     is_test = [source in test_sources for source in sources]
     return list(itertools.compress(rows, is_test)), [
@@ -383,7 +392,7 @@ def measure(
         if benchmark.repeats:
             texts = list_training_problems(benchmark, rows, training_rows)
             dropped["training set, with its repeats of test items"] = judge(texts)
-    half, other_half = split_rows(rows)
+    half, other_half = split_rows(benchmark, rows)
     dropped["other half of the test set"] = build(half, benchmark)(
         list_other_problems(benchmark, half, other_half)
     )

@@ -66,6 +66,8 @@ _ARRAY_TYPES: dict[str, Any] = {
 _MAX_PARTS_PER_SEED = 16
 _MIN_SEEDS_PER_PART = 4
 """An n-gram of many parts slows the search down. It is a seed only of parts with too few rarer ones."""
+_MAX_PARTS_PER_NAMELESS_SEED = 256
+"""Only n-grams without names and numbers lead to a copy with other ones, so more parts may share them."""
 _MIN_SEED_SHARE = 0.08
 """A copy with edits still has this share of a part's seeds."""
 
@@ -175,6 +177,14 @@ def _choose_seeds(parts: Parts) -> tuple[Hashes, Offsets, Offsets]:
     is_rarest &= counts[by_rarity] <= _MAX_PARTS_PER_SEED * counts[by_rarity][first_of_part]
     is_seed = counts <= _MAX_PARTS_PER_SEED
     is_seed[by_rarity[is_rarest]] = True
+
+    # Also keep each part's rarest n-grams without names and numbers.
+    is_nameless = counts <= _MAX_PARTS_PER_NAMELESS_SEED
+    for offset in range(SEED_WORDS):
+        is_nameless &= parts.survives_renaming[starts + offset]
+    nameless = by_rarity[is_nameless[by_rarity]]
+    ranks = np.arange(len(nameless)) - np.searchsorted(owners[nameless], owners[nameless])
+    is_seed[nameless[ranks < _MIN_SEEDS_PER_PART]] = True
     return hashes[is_seed], owners[is_seed], (starts - table["start"][owners])[is_seed]
 
 

@@ -72,7 +72,7 @@ def item_of(row: Any, *, task: str, number: int, is_all_text: bool = False) -> S
     if columns.keys() >= {"code", "input", "output"} and columns.keys() & _QUESTION_COLUMNS == {"input"}:
         # The item is a program, and asks for the input or the output of a call.
         arguments = columns.pop("input")
-        call = " == ".join(_list_texts([arguments, columns["output"]]))
+        call = f"({arguments}) == {columns['output']}"
         columns |= {"question": columns.pop("code"), "output": [columns["output"], arguments, call]}
     texts = {column: list(_list_texts(value)) for column, value in columns.items()}
     texts = {column: found for column, found in texts.items() if found}

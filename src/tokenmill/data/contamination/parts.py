@@ -62,7 +62,7 @@ _MIN_LONG_QUESTION_SIZE = 12
 _MIN_LONG_ANSWER_SIZE = 16
 _MIN_EDITABLE_SIZE = 22
 """A shorter part is another problem if it has one other word, name or number."""
-_MIN_EDITABLE_CODE_SIZE = 36
+_MIN_EDITABLE_CODE_SIZE = 28
 """The same for an answer with code or formulas, since short solutions of different problems are alike."""
 _MIN_PROSE_SCORE = 0.77
 _MIN_OWN_PROSE_SIZE = 24
@@ -73,6 +73,10 @@ _MIN_OPERATOR_SHARE = 0.03
 """A part with this share of operators among its words has formulas or code."""
 _MAX_SHARE_OF_VARIATIONS = 0.1
 """Text that a larger share of an evaluation set has is an instruction."""
+_MAX_LOSS_BY_RENAMING = 0.9
+"""Other names and numbers cost at most this share of the score that a copy may lose."""
+_MIN_WORDING_SHARE = 0.5
+"""A question with a smaller share of other words is identified by its names and numbers."""
 _SHARED_WORDS = 5
 """Items share a word if they share an n-gram of this length around it."""
 _ALLOWED_COUNT = 10**6
@@ -97,6 +101,8 @@ class Parts:
     """The words of all parts, one part after the other."""
     weights: Floats
     """The weight of each word."""
+    survives_renaming: Flags
+    """Whether each word stays in a copy with other names and numbers. Only long questions have any."""
     texts: list[str]
     """The text of each part."""
 
@@ -159,8 +165,19 @@ def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Seque
         1 / np.where(is_slot, exact_counts, counts),
     )
 
+    # Lighten the names and numbers of a question that has so many that it would be missed with other ones.
+    is_renamable = is_editable & (table["role"] == QUESTION)
+    is_renamable &= sum_by_part(sizes * ~is_slot) >= _MIN_WORDING_SHARE * table["size"]
+    max_share = _MAX_LOSS_BY_RENAMING * (1 - table["min_score"])
+    max_slot_weights = sum_by_part(weights * ~is_slot) * max_share / (1 - max_share)
+    slot_weights = sum_by_part(weights * is_slot)
+    is_heavy = is_renamable & (slot_weights > max_slot_weights)
+    factors = np.divide(max_slot_weights, slot_weights, out=np.ones(len(table)), where=is_heavy)
+    weights[is_slot] *= factors[part_of_word[is_slot]]
+    survives_renaming = is_renamable[part_of_word] & ~is_slot
+
     _choose_searched_parts(table, _find_common_parts(items, table, texts, max_items))
-    return Parts(table=table, words=words, weights=weights, texts=texts)
+    return Parts(table=table, words=words, weights=weights, survives_renaming=survives_renaming, texts=texts)
 
 
 def list_unfindable(table: npt.NDArray[np.void], num_items: int) -> list[int]:

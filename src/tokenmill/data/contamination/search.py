@@ -25,7 +25,7 @@ from tokenmill.data.contamination.parts import (
     SEED_WORDS,
 )
 from tokenmill.data.contamination.quotations import MAX_DOCUMENTS_OF_OWN_TEXT, find_quotation
-from tokenmill.data.contamination.words import NUMBER, OPERATOR, WordSpans, split_words
+from tokenmill.data.contamination.words import CAPITAL, LETTER, NUMBER, OPERATOR, WordSpans, split_words
 from tokenmill.data.words.chunks import Offsets, ngram_hashes
 
 _MIN_COVERED_SIZE = 10
@@ -41,6 +41,8 @@ _OPERATORS = frozenset(map(ord, "+-*/%^=<>"))
 """The hash of a word of one character is its code point."""
 _WORDS_PER_CHANGED_OPERATOR = 10
 """The solutions of sibling tasks, such as a sum and a product, may differ in little else."""
+_WORDS_PER_EXCHANGED_WORD = 3
+"""The puzzles of one generator differ in which of the same names or objects stands where."""
 _QUOTATION_SHARE = 0.2
 """A quotation keeps at most this share of its part's weight."""
 
@@ -141,7 +143,7 @@ def _find_copies(index: ItemIndex, words: WordSpans) -> Iterator[list[_Copy]]:
         part = index.parts[number]
         if part["min_score"] >= MIN_WHOLE_SCORE and not _is_whole(copy, words):
             continue
-        if copy.score - _weigh_other_formulas(index, copy, words) < part["min_score"]:
+        if copy.score - _weigh_changes_of_meaning(index, copy, words) < part["min_score"]:
             continue
         covered_size = part["size"] * np.count_nonzero(copy.positions >= 0) / len(copy.positions)
         if part["suffices"] and covered_size >= _MIN_COVERED_SIZE:
@@ -166,13 +168,16 @@ def _is_whole(copy: _Copy, words: WordSpans) -> bool:
     return not any(words.kinds[position] in (NUMBER, OPERATOR) for position in inserted)
 
 
-def _weigh_other_formulas(index: ItemIndex, copy: _Copy, words: WordSpans) -> float:
-    """Return the share of a part by which a copy's formulas differ in more than their numbers.
+def _weigh_changes_of_meaning(index: ItemIndex, copy: _Copy, words: WordSpans) -> float:
+    """Return the share of a part by which a copy's formulas, or the roles of its words, differ.
 
     Numbers and operators weigh little, so ``x + y + z = 6`` in place of ``xyz = 2`` hardly lowers the score.
     Here each additional word of such a replacement counts in full. In an answer, an operator counts as
     several words if the copy replaces it with another, or omits it here and has it elsewhere. Other
     insertions and omissions add nothing, since markup and notation cause them.
+
+    A word counts as several if the copy has another word of the same part in its place. So "Bob is behind
+    Ann" is further from "Ann is behind Bob" than "Eve is behind Tom" is.
     """
     if copy.score == 1:
         return 0
@@ -189,6 +194,10 @@ def _weigh_other_formulas(index: ItemIndex, copy: _Copy, words: WordSpans) -> fl
         kinds = words.kinds[replacement].tolist()
         if NUMBER in kinds or OPERATOR in kinds:
             num_words += max(0, len(kinds) - len(missing))
+        if len(kinds) == len(missing):
+            is_own = np.isin(words.hashes[replacement], own_words)
+            num_exchanged = int(np.count_nonzero(is_own & np.isin(kinds, (LETTER, CAPITAL))))
+            num_words += _WORDS_PER_EXCHANGED_WORD * num_exchanged
         old_operators = _OPERATORS.intersection(missing)
         new_operators = _OPERATORS.intersection(words.hashes[replacement].tolist())
         is_changed = old_operators and (new_operators or old_operators & kept_operators)
