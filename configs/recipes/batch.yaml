@@ -3,7 +3,7 @@
 # Generates a completion for every row of any documents: JSON lines, CSV, Parquet, text files.
 #
 #     tokenmill run batch --model HuggingFaceTB/SmolLM2-135M-Instruct --data sample://maths \
-#         --prompt "Solve this step by step: {question}"
+#         --text-column question --prompt "Solve this step by step: {text}"
 #
 # - The same table with one more column: --output answers.csv
 # - Eight scored samples of each row: --samples 8 --judge number

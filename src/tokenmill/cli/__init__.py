@@ -185,7 +185,7 @@ class _LazyGroup(TyperGroup):
             raise
 
     def format_commands(self, ctx: object, formatter: Any) -> None:
-        width = max(map(len, _EVERYDAY_COMMANDS))
+        width = max(len(name) for name in _EVERYDAY_COMMANDS)  # the submodule cli.map hides the built-in
         for title, group in _GROUPS.items():
             rows = [(name.ljust(width), line) for name, line in group.items() if name in _EVERYDAY_COMMANDS]
             other_names = [name for name in group if name not in _EVERYDAY_COMMANDS]

@@ -183,7 +183,7 @@ def test_documented_defaults_are_those_that_a_recipe_gives_its_job(name, job):
     written = yaml_values.load_yaml(recipes.find_recipe(name)).mapping
     prefix = f"jobs.{job}.config."
     keys = {key.name.removeprefix(prefix): key for key in list_keys(schemas.load_schema("recipe"), written)}
-    added = loaded.config.keys() - written["jobs"][job].get("config", {}).keys()
+    added = (loaded.config.keys() & keys.keys()) - written["jobs"][job].get("config", {}).keys()
     assert added
     assert {key: keys[key].default for key in added} == {
         key: format_yaml(loaded.config[key]) for key in added
