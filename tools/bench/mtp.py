@@ -10,7 +10,19 @@ prefill. A second run with the same `--work` reuses the models.
 A small model soon repeats itself, and repetitions are easy to draft. The program therefore also reports the
 share of repeated tokens, and the speed on only the part of each text before its first repetition.
 
-docs/reference/performance.md has the results. Each training run takes about five CPU minutes.
+Each training run takes about five CPU minutes.
+
+Results for 20 layers, 8 million parameters and 310,000 tokens, with --mtp-depth 1 --mtp-weight 0.3, in
+float32 on a busy EPYC. The model continues 40 passages by 64 tokens, and no draft changes any text.
+
+    draft                                       acceptance rate  tokens per step  speed
+    the MTP layer                               60 %             2.2              1.5
+    the MTP layer, before the first repetition  64 %             2.0              1.5
+    an MTP layer with random weights            0                1.0              0.96
+    a random model of half the depth            0                1.0              0.96
+
+Of the model's tokens, 53 % end a run of four that the text already contains. The second row leaves those out,
+and covers 16 tokens of a text on average.
 """
 
 import argparse

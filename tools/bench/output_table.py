@@ -6,6 +6,15 @@
 The table has an integer id, a sentence of random words, a category, a score, a date, a timestamp and a list.
 A tenth of its sentences are copies. The cost of the file is the CPU time of `resume --output` less that of
 a plain `resume`. pyarrow checks that the file has the input's rows and types.
+
+Results, from single measurements on two busy cores, with 150 bytes of text in a row:
+
+                 CPU seconds        largest process
+    rows         dedup  the file    dedup   the file
+    500,000      17.4   4.6         327 MB  253 MB
+    5,000,000    151.5  44.6        735 MB  472 MB
+
+The rows are read once. If a column or a wider type first appears after 4 MB of rows, they are read twice.
 """
 
 import os

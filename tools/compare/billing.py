@@ -6,6 +6,11 @@
 An array of sleeping shards fills two nodes. A gang with a spare node follows and is requeued once, and a gate
 ends the run. The partition has billing weights, and the QOS a usage factor. With --crawl, the recipe web is
 planned and run, and its waits in the queue are counted.
+
+Results for 16 workers and 128 shards of 8 s, on SLURM 22.05 with nodes of 8 cores (two busy Xeon cores):
+sacct charges 1.14 times the core-seconds of the shards. The bill in `status` equals that of sacct, also with
+billing weights and in a copy of the run away from the cluster. The estimate without accounting is 0.85 times
+as much.
 """
 
 import json

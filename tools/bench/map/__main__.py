@@ -6,6 +6,21 @@ cost    Undisturbed maps of one size and ten times that, beside submitit and Pro
         and without chunks. The CPU time is that of every process, from its start: the user's script, the
         workers, and SLURM's commands and daemons. The time of the function in a plain loop is subtracted.
         The limit is a ratio to submitit with a task per node, so that it holds on slow and fast cores.
+
+Results on two busy 2 GHz Xeon cores, after a first call has packed the code:
+
+    program                                        items      ms per item  ratio
+    tokenmill.map, 32 workers on four whole nodes  100,000    0.16         4.7
+    the same                                       1,000,000  0.052        1.6
+    tokenmill.map, two processes                   100,000    0.083        2.5
+    submitit, a task per item                      8          580
+    submitit, a task per node                      100,000    0.033        1
+    ProcessPoolExecutor                            20,000     0.32
+    ProcessPoolExecutor, chunks of 1,000           100,000    0.0052
+
+Most of the cost is the start of the workers. Both peers cost less if you make the chunks yourself, but a
+crash then loses a whole chunk. After four killed processes and a time limit, map repeated 225 of 100,000
+calls.
 """
 
 import json

@@ -25,6 +25,27 @@ It needs Linux, the data of tools/make_test_data, the Hub, and apt-get. Run `tok
 
 torchtitan needs an older `datasets` than constraints.txt allows. The row datatrove-script runs in this
 environment, which then needs warcio, faust-cchardet, python-magic, fasteners and fasttext-numpy2-wheel.
+
+Results of 'encode-*' --tokenizer FILE.json, which encodes and compares the ids with those of `tokenizers`.
+They are the medians of three rounds on 16 MB of English prose and LaTeX, on a busy AMD EPYC core. Each round
+starts with an empty word cache.
+
+    tokenizer             MB per CPU second  time, relative to
+    GPT-2                 52
+    SmolLM2               45                 GPT-2: 1.2
+    Llama 3               59                 GPT-2: 0.9
+    Qwen 2                46                 GPT-2: 1.1
+    Mistral's Tekken      49                 GPT-2: 1.1
+    DeepSeek V4           36                 GPT-2: 1.5
+    OLMo 1                67                 GPT-2: 0.8
+    OLMo 2                59                 GPT-2: 0.9
+    gpt-oss (o200k_base)  49                 GPT-2: 1.1
+    Llama 2               17                 tokenizers: 0.16
+    Mistral 7B v0.3       19                 tokenizers: 0.17
+    Gemma 4               15                 tokenizers: 0.14
+
+The files of Llama, Qwen and Gemma were converted from llama.cpp's test vocabularies, and those of Mistral and
+gpt-oss from their own formats. The files of Gemma 1 to 3, Qwen 3, SmolLM3 and DeepSeek V3 were not measured.
 """
 
 import fnmatch
