@@ -26,7 +26,8 @@ from tokenmill.tokens.shards import TokenShard
 LANGUAGE_MODEL = shared_data().resolve() / "lid/lid.176.ftz"
 DUMP_BYTES = 90e12
 TOKEN_COPIES = 4
-"""``tokens`` reads its input so many times. With one copy, start-up is a third of the time."""
+"""Copies of the input in the marginal time of ``tokens``. With one, start-up is a third of the time."""
+TWO_WORKERS: dict[str, Any] = {"executor": "processes", "workers": 2}
 
 
 def fetch_gpt2() -> str:
@@ -119,27 +120,46 @@ def read_pdf(is_own: bool, bench: Bench, size: int) -> Outcome:
     return usage, sum(sum(map(str.isalpha, row["text"])) for row in documents)
 
 
-def tokenize(length: str, ending: str, is_own: bool, bench: Bench, size: int) -> Outcome:
-    """Tokenize copies of a corpus. The result is the number of tokens."""
+def tokenize(
+    length: str, ending: str, is_own: bool, bench: Bench, size: int, *, is_whole: bool = False
+) -> Outcome:
+    """Tokenize a corpus. The result is the number of tokens.
+
+    A whole command has two workers and one copy of the corpus, and otherwise one process reads several.
+    """
 
     def copies(folder: Path, corpus: Path) -> None:
         for path in corpus.iterdir():
             for number in range(TOKEN_COPIES):
                 (folder / f"{number}-{path.name}").hardlink_to(path)
 
-    folder = inputs.stored(copies)(bench, inputs.corpus(bench, size, length, ending, 10))
+    folder = inputs.corpus(bench, size, length, ending, 10)
+    if not is_whole:
+        folder = inputs.stored(copies)(bench, folder)
     if is_own:
-        return bench.run("tokens", data=folder, tokenizer=fetch_gpt2()), count_tokens(bench)
+        options = TWO_WORKERS if is_whole else {}
+        return bench.run("tokens", data=folder, tokenizer=fetch_gpt2(), **options), count_tokens(bench)
     usage = bench.run_script("tokens", fetch_gpt2(), *sorted(folder.iterdir()))
     return usage, (bench.out / "tokens.bin").stat().st_size // 2
 
 
-def deduplicate(length: str, ending: str, is_own: bool, bench: Bench, size: int) -> Outcome:
-    """Deduplicate a corpus of which a tenth is near copies."""
+def deduplicate(
+    length: str, ending: str, is_own: bool, bench: Bench, size: int, *, is_whole: bool = False
+) -> Outcome:
+    """Deduplicate a corpus of which a tenth is near copies. A whole command has two workers."""
     folder = inputs.corpus(bench, size, length, ending, 10)
     if is_own:
-        return bench.run("dedup", data=folder), count_kept(bench, "dedup")
+        options = TWO_WORKERS if is_whole else {}
+        return bench.run("dedup", data=folder, **options), count_kept(bench, "dedup")
     return bench.run_script("dedup", *sorted(folder.iterdir()), peer="daft"), count_documents(bench.out)
+
+
+def run_huge_rows(recipe: str, bench: Bench, size: int) -> Outcome:
+    """Run ``tokens`` or ``dedup`` on rows of 10 MB. The result is the number of tokens or of kept rows."""
+    folder = inputs.huge_rows(bench, size)
+    if recipe == "tokens":
+        return bench.run("tokens", data=folder, tokenizer=fetch_gpt2(), **TWO_WORKERS), count_tokens(bench)
+    return bench.run("dedup", data=folder, **TWO_WORKERS), count_kept(bench, "dedup")
 
 
 def encode(library: str, is_gpt2: bool, bench: Bench, size: int) -> Outcome:

@@ -136,6 +136,15 @@ def corpus(folder: Path, num_rows: int, length: str, ending: str, copy_every: in
 
 
 @stored
+def huge_rows(folder: Path, num_rows: int) -> None:
+    """Write rows of 10 MB as rows.jsonl."""
+    sentences = list_sentences(600)
+    rng = random.Random(0)
+    rows = ({"text": "".join(rng.choices(sentences, k=100_000))[:10_000_000]} for _ in range(num_rows))
+    write_rows(folder / "rows.jsonl", rows)
+
+
+@stored
 def prose(folder: Path, num_rows: int, quotes: str) -> None:
     """Write passages as rows.jsonl: ``original``, or in ASCII but for ``straight`` or ``curly`` quotes."""
     texts = list_passages(num_rows)

@@ -55,8 +55,9 @@ class Bench:
         return words
 
     def run(self, recipe: object, **options: Any) -> Usage:
-        """Run a recipe in one process, since the start of a second worker would count as work."""
-        return self.measure(*self.spell_call("run", recipe, run_dir=self.out, executor="local", **options))
+        """Run a recipe, by default in one process, since the start of a second worker would count as work."""
+        options.setdefault("executor", "local")
+        return self.measure(*self.spell_call("run", recipe, run_dir=self.out, **options))
 
     def spell_script(self, name: str, *arguments: object, peer: str = "") -> list[object]:
         """Return the command of a function of scripts/peer.py, with this Python or with that of a peer."""

@@ -2,13 +2,14 @@
 
 import operator
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from tools.bench.workloads import data_sides as data
 from tools.bench.workloads import model_sides as models
 from tools.bench.workloads import training_sides as training
-from tools.bench.workloads.runner import Outcome, Side, Sizes, Workload, within
+from tools.bench.workloads.runner import Bench, Outcome, Side, Sizes, Workload, within
 
 MAX_PROCESS_MB = 500
 MAX_PLAN_ERROR = 2.0
@@ -23,6 +24,14 @@ TEXT_LIMITS = {
     ("dedup", "long"): (0.7, 0.5),
     ("dedup", "short"): (1.1, 0.9),
 }
+WHOLE_TEXT_LIMITS = {
+    ("tokens", "long"): 2.5,
+    ("tokens", "short"): 3.0,
+    ("dedup", "long"): 1.1,
+    ("dedup", "short"): 2.8,
+}
+MAX_GROWTH = 11
+"""The factor by which ten times the input may raise the time."""
 TEXT_PEERS = {
     "tokens": (data.tokenize, "a script with gigatoken", "", operator.eq),
     "dedup": (data.deduplicate, "Daft's MinHash, which checks no candidates", "daft", within(0.05)),
@@ -64,6 +73,27 @@ def compare_texts(recipe: str, length: str, ending: str) -> Workload:
     sides = vary(partial(side, length, ending))
     return Workload(
         *sides, over, CORPORA[length], at_most, aim, agree=agree, peer=peer, max_mb=MAX_PROCESS_MB
+    )
+
+
+def compare_whole_texts(recipe: str, length: str, ending: str) -> Workload:
+    """Return the same row for the whole command, with its start-up and two workers."""
+    own, peer = vary(partial(TEXT_PEERS[recipe][0], length, ending, is_whole=True))
+    row = compare_texts(recipe, length, ending)
+    at_most = WHOLE_TEXT_LIMITS[recipe, length]
+    return replace(row, own=own, reference=peer, at_most=at_most, aim=None, is_marginal=False)
+
+
+def compare_growth(recipe: str, length: str) -> Workload:
+    """Return a row of ``tokens`` or ``dedup`` against the same command on a tenth of the rows."""
+    own = compare_whole_texts(recipe, length, "jsonl").own
+    sizes = CORPORA[length]
+
+    def run_tenth(bench: Bench, size: int) -> Outcome:
+        return own(bench, max(size // 10, sizes.tiny))
+
+    return Workload(
+        own, run_tenth, "a tenth of the rows", sizes, MAX_GROWTH, agree=operator.ge, is_marginal=False
     )
 
 
@@ -140,6 +170,20 @@ WORKLOADS = {
         f"{recipe}-{length}-{ending}": compare_texts(recipe, length, ending)
         for recipe, length in TEXT_LIMITS for ending in ("jsonl", "parquet")
     },
+    **{
+        f"whole-{recipe}-{length}-{ending}": compare_whole_texts(recipe, length, ending)
+        for recipe, length in TEXT_LIMITS for ending in ("jsonl", "parquet")
+    },
+    **{f"growth-{recipe}-{length}": compare_growth(recipe, length) for recipe, length in TEXT_LIMITS},
+    **{
+        f"huge-{recipe}": Workload(
+            partial(data.run_huge_rows, recipe), None, "", Sizes(5, 5, "rows of 10 MB"),
+            figure="peak_mb", is_marginal=False, max_mb=MAX_PROCESS_MB)
+        for recipe in TEXT_PEERS
+    },
+    "bpe-encoding": Workload(
+        partial(data.encode, "tokenmill", True), partial(data.encode, "tokenizers", True),
+        "the package tokenizers, with GPT-2's", Sizes(3, 15_000, "rows of 3 kB"), 0.125, 0.1),
     "encode-tokenizers": Workload(
         partial(data.encode, "tokenmill", False), partial(data.encode, "tokenizers", False),
         "the package tokenizers", Sizes(3, 5000, "rows of 3 kB"), 0.5, 0.1),
