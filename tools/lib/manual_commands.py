@@ -20,11 +20,18 @@ _SHRINKING = (
     (r"tokenmill doctor (?!.*--site).*--gpus", ["--site mine"], "even its dry run counts the local GPUs"),
     (r"tokenmill doctor (?!.*--dry-run)", ["--gpus-per-node 0"], "the cluster only pretends to have GPUs"),
     (_REAL_RUN + "own-model", ["--minutes 0.02", "--max-heldout-documents 2"], "a shorter training and test"),
-    (_REAL_RUN + "own-model .*sample://pages.* -o ", ["--data my-texts"], "an earlier run reads the sample"),
+    (
+        _REAL_RUN + "own-model .*sample://pages.* (-o|--run-dir) ",
+        ["--data my-texts"],
+        "an earlier run reads the sample",
+    ),
     (_REAL_RUN + "(sft|dpo|reward-model) (?!.*--stop-at-step)", ["--steps 2"], "a shorter training"),
     (_REAL_RUN + "evaluate .*sample://items", ["--set evaluate.max_items=2"], "fewer items"),
-    (_REAL_RUN + "batch .*sample://maths", ["--max-new-tokens 4"], "the small model never ends an answer"),
-    (_REAL_RUN + "batch .*sample://maths", ["--allow-cut-off true"], "the short answers are cut off"),
+    (
+        _REAL_RUN + "batch .*sample://maths",
+        ["--max-new-tokens 4", "--set jobs.answer.tolerance.broken_share=1"],
+        "the small model writes only spaces",
+    ),
     (
         _REAL_RUN + "llama-10m .*--steps",
         ["--steps 3", "--warmup-steps 1", "--seq-len 16"],

@@ -14,7 +14,7 @@ EXAMPLES = {
     "status": "status runs/sft --watch",
     "logs": "logs runs/sft --follow",
     "resume": "resume runs/sft --time 12:00:00",
-    "submit": "submit --site mine --nodes 2 --gpus-per-node 8 -- python train.py",
+    "submit": "submit --site mine --gpus 8 -- python train.py",
     "repeat": "repeat runs/sft",
     "cancel": "cancel runs/long",
     "datatrove": "datatrove pipeline.py --site mine",
