@@ -23,12 +23,13 @@ def test_every_docs_page_appears_exactly_once_in_the_navigation() -> None:
     assert sorted(pages_below(PROJECT["nav"])) == sorted(PAGES), "see nav in zensical.toml"
 
 
-def test_docs_index_lists_all_guide_pages_and_links_to_every_section() -> None:
+def test_docs_index_lists_all_guide_and_reference_pages_and_links_to_every_section() -> None:
     parts = [part.partition("\n") for part in PAGES["index.md"].split("\n## ")[1:]]
     listed = {title: re.findall(r"\]\(([\w/-]+\.md)\)", text) for title, _, text in parts}
     sections = {title: pages_below(section) for section in PROJECT["nav"][1:] for title in section}
     assert list(listed) == list(sections)
     assert listed["Guide"] == sections["Guide"]
+    assert listed["Reference"] == sections["Reference"]
     for title, pages in listed.items():
         assert pages
         assert set(pages) <= set(sections[title])

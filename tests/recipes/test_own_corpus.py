@@ -75,7 +75,7 @@ def guide(tmp_path_factory):
     page = GUIDE.read_text()
     for name, content in read_files(page).items():
         (folder / name).write_text(content)
-    commands = [command for command in read_commands(page) if "run documents -o runs/" in command]
+    commands = [command for command in read_commands(page) if "run documents --run-dir runs/" in command]
     assert len(commands) == 2
     with contextlib.chdir(folder):
         for command in commands:

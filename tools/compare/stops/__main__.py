@@ -43,7 +43,7 @@ DIFFERENCES = (
 
 def judge_cell(kind: str, event: str, own: dict[str, str], oracle: dict[str, str]) -> Row:
     """Print one cell of the table, and count its unexplained differences."""
-    manual = " ".join((ROOT / "docs/guide/own-script.md").read_text().split())
+    manual = " ".join((ROOT / "docs/reference/scripts-and-maps.md").read_text().split())
     expected = dict(oracle)
     for difference in DIFFERENCES:
         if kind in difference.kinds and event in difference.events:

@@ -161,7 +161,7 @@ def sweep() -> Iterator[Row]:
 def distillation() -> Iterator[Row]:
     """Distillation, evaluate, GGUF and serve."""
     write_base("llama", initializer_range=0.1)  # larger weights give confident answers sooner
-    run(from_guide("fine-tune", "run sft", *SCHEDULE, "-o runs/sft"))
+    run(from_guide("fine-tune", "run sft", *SCHEDULE, "--run-dir runs/sft"))
     # A random student would hardly ever sample a label, so it first learns from partly wrong ones.
     labels = sorted({label for _, label in TRAIN})
     guesses = [(text, label) for text, _ in TRAIN for label in labels]
