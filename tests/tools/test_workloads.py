@@ -1,4 +1,4 @@
-"""How tools.bench.workloads measures and judges. No result here depends on a real time."""
+"""The measurements and verdicts of tools.bench.workloads. No result here depends on a real time."""
 
 import json
 import sys

@@ -33,7 +33,7 @@ sys.exit(code)
 
 
 class Usage(NamedTuple):
-    """What a command has cost, and what it printed."""
+    """The cost and the output of a command."""
 
     cpu_seconds: float = 0.0
     peak_mb: float = 0.0

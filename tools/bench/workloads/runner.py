@@ -1,4 +1,4 @@
-"""How a workload is described, run and judged."""
+"""Describe, run and judge a workload."""
 
 import json
 import math
@@ -70,7 +70,7 @@ class Bench:
 
 
 Outcome = tuple[Usage, Any]
-"""What a command has cost, and a result by which its work is compared with that of the other side."""
+"""The cost of a command, and a result by which its work is compared with that of the other side."""
 Side = Callable[[Bench, int], Outcome]
 """A function that writes an input of some size, and runs a command on it."""
 

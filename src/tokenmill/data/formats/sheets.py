@@ -164,11 +164,12 @@ def _fill_merged(rows: Sequence[SheetRow], ranges: Iterable[_Range]) -> Iterator
         # Drop the cells that the ranges cover, since a file may keep values that a merged cell hides.
         cells = dict(zip(row.columns, zip(row.formats, row.texts, strict=True), strict=True))
         for merged in open_ranges:
-            for column in [column for column in cells if merged.first_column <= column <= merged.last_column]:
-                if (row.number, column) == (merged.first_row, merged.first_column):
-                    corner_cells[merged] = cells[column]
-                else:
-                    del cells[column]
+            covered = {column for column in cells if merged.first_column <= column <= merged.last_column}
+            if row.number == merged.first_row and merged.first_column in covered:
+                corner_cells[merged] = cells[merged.first_column]
+                covered.remove(merged.first_column)
+            for column in covered:
+                del cells[column]
         if not cells:
             continue
 

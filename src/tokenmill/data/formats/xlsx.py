@@ -24,7 +24,7 @@ from tokenmill.data.row_layout import Pairs, RowLayout
 from tokenmill.errors import InputError
 
 _MAX_SHAPES = 1024
-"""How many combinations of filled columns and number formats are cached."""
+"""Maximum number of cached combinations of filled columns and number formats."""
 
 
 def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:

@@ -8,8 +8,9 @@ steps of a limited size, and keeps only its position and the documents of its pa
 A frame of a documents file is parsed only if its bytes contain one of the values that are searched for.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import BinaryIO
 
 from tokenmill import storage
 from tokenmill.data.document import EXTENSION, FRAME_BYTES, Document, read_frame, read_frames
@@ -86,22 +87,32 @@ class FileScan:
             piece = self.files[self.file_number]
             bytes_left -= FRAME_BYTES  # opening a file takes time too, however small it is
             with storage.open_input(piece.url) as file:
-                for frame in read_frames(file) or ():
-                    end = frame.position + frame.raw_bytes
-                    if end <= self.position:
-                        continue
-                    self._offset = frame.start
-                    raw = read_frame(file, frame)
-                    bytes_left -= len(raw)
-                    if any(needle in raw for needle in needles):
-                        bytes_left -= _PARSING_COST * len(raw)
-                        yield from self._parse(replace(piece, start=frame.start, end=frame.start + 1))
-                    self.position = end
-                    if bytes_left <= 0:
-                        return
-            self.file_number += 1
-            self.position = 0
-            self._offset = 0
+                bytes_left = yield from self._search_file(piece, file, needles, bytes_left)
+
+    def _search_file(
+        self, piece: Piece, file: BinaryIO, needles: Sequence[bytes], bytes_left: int
+    ) -> Generator[Document, None, int]:
+        """Yield the documents of the frames that contain a needle, and return what is left of the step.
+
+        The position moves on to the next file unless the step ends first.
+        """
+        for frame in read_frames(file) or ():
+            end = frame.position + frame.raw_bytes
+            if end <= self.position:
+                continue
+            self._offset = frame.start
+            raw = read_frame(file, frame)
+            bytes_left -= len(raw)
+            if any(needle in raw for needle in needles):
+                bytes_left -= _PARSING_COST * len(raw)
+                yield from self._parse(replace(piece, start=frame.start, end=frame.start + 1))
+            self.position = end
+            if bytes_left <= 0:
+                return bytes_left
+        self.file_number += 1
+        self.position = 0
+        self._offset = 0
+        return bytes_left
 
     def _parse(self, piece: Piece) -> Iterator[Document]:
         for document in read_piece(piece):

@@ -357,10 +357,11 @@ def _choose_lossless_dtype(opened: Checkpoint, sizes: TransformerConfig) -> str:
     """
     for name in sorted(shapes_of(sizes).keys() - exact_names_of(sizes)):
         stored_name = exact_name(opened, f"model.{name}")
-        if stored_name in opened.names and opened.dtype(stored_name) not in (torch.bfloat16, torch.int64):
-            for _, part in _read_in_parts(opened, stored_name):
-                if not torch.equal(part, part.bfloat16().to(part.dtype)):
-                    return "float32"
+        if stored_name not in opened.names or opened.dtype(stored_name) in (torch.bfloat16, torch.int64):
+            continue
+        for _, part in _read_in_parts(opened, stored_name):
+            if not torch.equal(part, part.bfloat16().to(part.dtype)):
+                return "float32"
     return "bfloat16"
 
 

@@ -124,13 +124,14 @@ class Workbook:
             column = _find_column(reference.rstrip("0123456789")) if reference else column + 1
             kind = cell.get("t", "n")
             value = cell.findtext(value_tag)
+            inline = cell.find(f"{self._namespace}is") if kind == "inlineStr" else None
             number_format = ""
             if kind == "s" and value:
                 index = int(value)
                 if index >= len(strings):
                     strings += itertools.islice(self._unread_strings, index + 1 - len(strings))
                 text = strings[index]
-            elif kind == "inlineStr" and (inline := cell.find(f"{self._namespace}is")) is not None:
+            elif inline is not None:
                 text = unescape_text(self._join_runs(inline))
             elif value:
                 text, number_format = self._format_value(value, kind, cell.get("s") or "0")
@@ -238,8 +239,10 @@ def _refuse_document_type(archive: zipfile.ZipFile, member: str) -> None:
     parser.StartElementHandler = lambda name, _: started.append(name)
     block_bytes = _PROLOG_BYTES
     with archive.open(member) as file:
-        while not started and (block := file.read(block_bytes)):
+        while block := file.read(block_bytes):
             parser.Parse(block)
+            if started:
+                return
             block_bytes *= 2  # expat parses an unfinished comment again with each block
 
 
