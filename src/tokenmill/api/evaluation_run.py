@@ -87,7 +87,7 @@ def score_models(
     run = RecipeRun(
         recipe=loaded,
         run_dir=run_dir,
-        shares_cores=not sets_threads(options.overrides),
+        shares_cores=not sets_threads(options.overrides or ()),
         retry_failed=True,
         shows_results=False,
     )
