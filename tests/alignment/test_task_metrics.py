@@ -129,7 +129,7 @@ def test_validation_metrics_during_training_equal_tokenmill_evaluate_on_the_chec
     # Train. Every validation measures the validation file and both tasks.
     tasks = "--tasks test.jsonl,pets.jsonl"
     output = tokenmill(
-        f"run {recipe} {project} {flags} {scoring} --eval-data valid.jsonl {tasks} --keep-steps 6"
+        f"run {recipe} {project} {flags} {scoring} --eval-data valid.jsonl {tasks} --keep-steps 6 --details"
     )
     curves = read_run_curves(recipe)
     assert list(curves) == [0, 6, 12, 18]
@@ -144,7 +144,7 @@ def test_validation_metrics_during_training_equal_tokenmill_evaluate_on_the_chec
         assert curves[step] == {name: scores[name] for name in curves[step]}
 
     # The output and the report show the scores, and the output suggests the evaluate command.
-    assert f"Scores at the validations of {recipe}" in tokenmill("report run")
+    assert f"Scores at the validations of {recipe}" in output
     assert ("SFT with LoRA" in output) == ("--lora" in flags)
     assert "tokenmill evaluate run --tasks" in output
     assert f"valid: {main}" in Path("run/report.html").read_text()

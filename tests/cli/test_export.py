@@ -35,16 +35,18 @@ def exported(*words):
     return json.loads(invoke("export", *words, "--json"))
 
 
-def run(recipe, folder, *settings):
+def run(recipe, folder, *settings, flags=()):
     return invoke(
-        "run", recipe, "--run-dir", folder, "--executor", "local", *(f"--set={s}" for s in settings)
+        "run", recipe, "--run-dir", folder, "--executor", "local", *flags, *(f"--set={s}" for s in settings)
     )
 
 
 def tune(made, name, config):
     inputs = f"inputs+={{model: {made}/published, conversations: {made}/rows.jsonl}}"
     own = f"jobs.sft.config+={{num_steps: 2, learning_rate: 1e-6, heldout_examples: 0, {config}}}"
-    return run("sft", made / name, inputs, "jobs.examples.config.chat_template=plain", own)
+    return run(
+        "sft", made / name, inputs, "jobs.examples.config.chat_template=plain", own, flags=["--details"]
+    )
 
 
 @pytest.fixture(scope="module")
@@ -280,5 +282,6 @@ def test_later_sft_run_announces_the_system_prompt_inherited_from_its_model(made
 @pytest.mark.not_quick
 def test_merge_adapter_recipe_suggests_chat_and_export_as_next_commands(made, tmp_path):
     inputs = [f"inputs.model={made}/published", f"inputs.adapter={made}/lora:sft.adapter"]
-    said = run("merge-adapter", tmp_path / "m", *inputs, f"inputs.tokenizer={made}/lora:examples.tokenizer")
+    inputs.append(f"inputs.tokenizer={made}/lora:examples.tokenizer")
+    said = run("merge-adapter", tmp_path / "m", *inputs, flags=["--details"])
     assert f"tokenmill chat {tmp_path}/m export it:" in said

@@ -49,7 +49,7 @@ def run_example(page, pattern, flags=""):
     ("page", "pattern", "result"),
     [
         ("crawl.md", "run web", "results: runs/web/latest/tokens/train/"),
-        ("load-data.md", "run documents", "dedup: duplicate"),
+        ("load-data.md", "run documents", "results: corpus.parquet"),
         ("first-pretraining.md", "run own-model .*--minutes 1", "the trained model"),
     ],
     ids=["web", "documents", "own-model"],

@@ -130,7 +130,7 @@ def run_documents(sentences, shared_data, tmp_path):
         if exit_code:
             return result, None
         report = json.loads((tmp_path / "run/report.json").read_text())
-        assert not re.search(r"clean +complete +1/1 ", result.stdout)
+        assert {job["name"]: job["num_shards"] for job in report["jobs"]}["clean"] > 1
         return result, report["funnel"][0]["documents"]
 
     return run

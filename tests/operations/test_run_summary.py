@@ -35,10 +35,19 @@ def test_summary_shows_two_tables_and_names_the_others(summarize):
 def test_summary_counts_every_loss_although_other_results_fill_its_tables(summarize):
     rows = {"kind": "bars", "title": "Rows", "rows": [["kept", 7], ["too_long", 3]]}
     reading = {"name": "read", "broken": [["json", 9]], "skipped": [["type_warcinfo", 4], ["empty", 2]]}
+    reading["noted"] = [["pdf_partly_scanned", 5], ["wiki_lost_inline_convert", 1]]
     text = summarize(rows, reading=[reading])
     assert "filter kept 670 of 1,733 documents, and dropped 358 for c4_quality: curly_bracket" in text
     assert "Rows of last: 7 kept, 3 too_long\n" in text
-    assert "Input records of read: 9 unreadable: json; 2 passed over: empty\n" in text
+    assert "Input records of read: 9 unreadable: json; 2 passed over: empty; 5 odd, but read:" in text
+    assert "pdf_partly_scanned\n" in text
+
+
+def test_summary_names_the_sources_that_pretraining_has_repeated(summarize):
+    table = {"kind": "table", "title": "Sources and how often they are read"}
+    table["columns"] = ["source", "tokens in it", "epochs"]
+    table["rows"] = [["books", "10", "12.5"], ["news", "900", "0.5"]]
+    assert "Sources that pretraining has repeated: books (12.50 epochs)" in summarize(table)
 
 
 def test_warning_of_several_jobs_is_printed_once(summarize):

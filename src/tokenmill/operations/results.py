@@ -10,6 +10,7 @@ the titles from here. Their texts come from models, web pages and users, so cont
 before printing.
 """
 
+import os
 import shlex
 import textwrap
 from collections.abc import Collection, Mapping, Sequence
@@ -241,7 +242,7 @@ def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> No
     results = results_of(report)
     has_final_loss = any(result["title"].startswith(_FINAL_LOSS_TABLES) for result in results)
     print_losses(choose_losses(results, report), has_final=has_final_loss)
-    _print_repeated_sources(report)
+    _print_table(build_repetition_table(report))
     for figure in results:
         print_figure(figure)
     if "sweep" in report:
@@ -302,8 +303,8 @@ def choose_losses(results: Sequence[Mapping[str, Any]], report: Mapping[str, Any
     ]
 
 
-def _print_repeated_sources(report: Mapping[str, Any]) -> None:
-    """Print the data sources that pretraining has read more than once, with their highest epoch counts."""
+def build_repetition_table(report: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a table of the sources that pretraining has read more than once, with their highest epochs."""
     # In a table of sources, the first column names the source and the last column has its epochs.
     source_epochs = [
         (float(row[-1].replace(",", "")), row[0], job["name"])
@@ -321,7 +322,7 @@ def _print_repeated_sources(report: Mapping[str, Any]) -> None:
             row_by_source.setdefault(source, [source, f"{epochs:,.2f}", job_name])
     columns = ["source", "epochs", "by the end of"]
     rows = list(row_by_source.values())
-    _print_table({"title": "Sources that pretraining has repeated", "columns": columns, "rows": rows})
+    return {"title": "Sources that pretraining has repeated", "columns": columns, "rows": rows}
 
 
 def print_skipped(job: Mapping[str, Any]) -> None:
@@ -345,16 +346,16 @@ def print_next(
     *,
     is_brief: bool = False,
     is_chat: bool = False,
-    has_output_file: bool = False,
+    output_file: str = "",
 ) -> None:
     """Print where the outputs of a complete run are, and the commands to try the model that it trained.
 
     Args:
         report: the values of ``report.json``.
         run_dir: the run's folder.
-        is_brief: name only the folder of the main result, instead of all outputs.
+        is_brief: name only the main result and one command, instead of all outputs and commands.
         is_chat: treat the model as a chat model, even if the run has no ``examples`` output.
-        has_output_file: the command writes the result to a file, which replaces that folder.
+        output_file: the file of ``--output``, if any, which is then the main result.
     """
     # An object store has no links, so its results are only in the folders of the jobs.
     has_links = storage.exists(storage.join(run_dir, "latest"))
@@ -370,41 +371,57 @@ def print_next(
         if port not in job.get("released", ())
     ]
     tuning_methods = _list_tuning_methods(run_dir)
-    if tuning_methods:
+    if tuning_methods and not is_brief:
         print(f"method: {', '.join(tuning_methods)}")
-    port_names = {port.partition("/")[2] for port in ports}
-    has_model = "checkpoint" in port_names
     if not is_brief:
         print(f"results: {results_url}/")
         print(wrap(" ".join(ports)))
-    elif not (has_output_file or "sweep" in report):
+    elif output_file:
+        print(f"results: {output_file.removeprefix(os.path.join(os.getcwd(), ''))}")
+    elif "sweep" not in report:
         main_result = _choose_main_result(report, ports) if has_links else ""
         print(f"results: {results_url}/{main_result}")
 
-    # Suggest what to do next with a sweep, an adapter, a chat model or a base model.
-    custom_modules = _allowed_modules(run_dir)
-    model = shlex.quote(run_dir)
-    allow_flags = "".join(f" --allow-module {module}" for module in custom_modules)
-    if "sweep" in report:  # the commands below would take the last member, not the best
+    if "sweep" in report:  # the usual commands would take the last member, not the best
         for label, job in list_winners(report["sweep"]):
             job_url = storage.join(results_url, job) if has_links else folders_of(run_dir)[job].url
             print(f"{label}: {job_url}/")
-    elif merge_command := merge_command_of_run(run_dir, [port.replace("/", ".") for port in ports]):
-        print(f"export the adapter: tokenmill export {shlex.quote(run_dir)} FOLDER --format adapter")
-        print(f"talk to the model: tokenmill chat {model}{allow_flags}")
-        print(f"each command merges the adapter again; to merge it once: {merge_command}")
-    elif has_model and (is_chat or "examples" in port_names):
-        if tuning_methods:
-            print(f"score it on your test rows: tokenmill evaluate {model} --tasks FILE{allow_flags}")
+        return
+    commands = _suggest_commands(report, run_dir, ports, is_chat=is_chat, is_tuned=bool(tuning_methods))
+    for command in commands[:1] if is_brief else commands:
+        print(command)
+
+
+def _suggest_commands(
+    report: Mapping[str, Any], run_dir: str, ports: Sequence[str], *, is_chat: bool, is_tuned: bool
+) -> list[str]:
+    """Return what to do next with an adapter, a model or documents, the most usual command first."""
+    port_names = {port.partition("/")[2] for port in ports}
+    custom_modules = _allowed_modules(run_dir)
+    model = shlex.quote(run_dir)
+    allow_flags = "".join(f" --allow-module {module}" for module in custom_modules)
+    if merge_command := merge_command_of_run(run_dir, [port.replace("/", ".") for port in ports]):
+        return [
+            f"export the adapter: tokenmill export {model} FOLDER --format adapter",
+            f"talk to the model: tokenmill chat {model}{allow_flags}",
+            f"each command merges the adapter again; to merge it once: {merge_command}",
+        ]
+    if "checkpoint" in port_names and (is_chat or "examples" in port_names):
         # With greedy decoding, a small model repeats itself.
         temperature_flag = " --temperature 0.7" if "budget" in report else ""
-        print(f"talk to the model: tokenmill chat {model}{temperature_flag}{allow_flags}")
+        commands = [f"talk to the model: tokenmill chat {model}{temperature_flag}{allow_flags}"]
+        if is_tuned:
+            commands.append(
+                f"score it on your test rows: tokenmill evaluate {model} --tasks FILE{allow_flags}"
+            )
         if not custom_modules:  # no export format supports custom layers
-            print(f"export it: tokenmill export {model} FOLDER")
-    elif has_model:
-        print(f'generate text: tokenmill generate {model} "The first words" --temperature 0.8{allow_flags}')
-    elif "documents" in port_names:
-        print(f"read the kept and the dropped documents: tokenmill inspect {model}")
+            commands.append(f"export it: tokenmill export {model} FOLDER")
+        return commands
+    if "checkpoint" in port_names:
+        return [f'generate text: tokenmill generate {model} "The first words" --temperature 0.8{allow_flags}']
+    if "documents" in port_names:
+        return [f"read the kept and the dropped documents: tokenmill inspect {model}"]
+    return []
 
 
 def _choose_main_result(report: Mapping[str, Any], ports: Sequence[str]) -> str:

@@ -49,6 +49,8 @@ _STATISTICS_TITLES = ("All documents", "Means by ", "Sample of the statistics")
 """Title prefixes of a corpus's statistics, which are the result only of a run that drops no documents."""
 _RECORDS_WITHOUT_DOCUMENTS = ("type_warcinfo", "type_request", "type_metadata")
 """The skipped records of a web archive that never hold a document."""
+_WIKI_TEMPLATE_PREFIX = "wiki_lost_inline_"
+"""Prefix of the counts for single wiki templates, whose total is ``wiki_lost_inline``."""
 
 
 @filtered_streams()
@@ -77,7 +79,8 @@ def print_summary(report: Mapping[str, Any]) -> None:
         elif figure["kind"] == "texts" and figure["title"] == results.GENERATED_TITLE:
             _print_first_text(figure)
 
-    lines = [*_count_tokens(report), *_list_notes(figures, report), *_list_unread_records(report["reading"])]
+    lines = [*_count_tokens(report), *_list_repeated_sources(report), *_list_notes(figures, report)]
+    lines += _list_faulty_records(report["reading"])
     if left_out:
         lines.append(f"The report also has: {'; '.join(dict.fromkeys(table['title'] for table in left_out))}")
     _print_paragraph(lines)
@@ -187,6 +190,13 @@ def _count_tokens(report: Mapping[str, Any]) -> list[str]:
     return [f"Tokens of the job {job}: {', '.join(counts)}" for job, counts in counts_by_job.items()]
 
 
+def _list_repeated_sources(report: Mapping[str, Any]) -> list[str]:
+    """Return a line with the sources that pretraining has read more than once, if there are any."""
+    table = results.build_repetition_table(report)
+    sources = ", ".join(f"{source} ({epochs} epochs)" for source, epochs, _ in table["rows"])
+    return [f"{table['title']}: {sources}"] if sources else []
+
+
 def _list_notes(figures: Sequence[_Figure], report: Mapping[str, Any]) -> list[str]:
     """Return the jobs' notes, and their counts of rows if they have left out any, after the job's name."""
     language_losses = [
@@ -205,15 +215,15 @@ def _list_notes(figures: Sequence[_Figure], report: Mapping[str, Any]) -> list[s
     return list(dict.fromkeys(lines))
 
 
-def _list_unread_records(reading: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return a line for each job that could not read some input records, or has skipped them."""
+def _list_faulty_records(reading: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return a line for each job that has skipped input records, or could not read them whole."""
     lines = []
     for row in reading:
         counts = [
-            f"{count:,} {RECORD_GROUP_LABELS[group]}: {kind}"
-            for group in ("broken", "skipped")
+            f"{count:,} {label}: {kind}"
+            for group, label in RECORD_GROUP_LABELS.items()
             for kind, count in row[group]
-            if kind not in _RECORDS_WITHOUT_DOCUMENTS
+            if kind not in _RECORDS_WITHOUT_DOCUMENTS and not kind.startswith(_WIKI_TEMPLATE_PREFIX)
         ]
         if counts:
             lines.append(f"Input records of {row['name']}: {'; '.join(counts)}")
