@@ -187,6 +187,13 @@ def test_puzzle_full_of_names_is_found_with_other_names_but_not_with_its_own_in_
     assert find_ids(index, puzzle(names[::-1], orders[0])) == []
 
 
+def test_ruled_line_is_no_copy_of_a_grid_of_asterisks():
+    grid = f"grid = {[['*'] * 10] * 10}"
+    index = index_rows([{"question": "Draw it.", "answer": grid}])
+    assert find_ids(index, grid) == ["row 1"]
+    assert find_ids(index, "*" * 120) == []
+
+
 def test_call_of_a_program_is_found_without_the_program():
     arguments = "{ 'red': [1, 2, 3, 4], 'green': [5, 6, 7, 8], 'blue': [9, 10, 11, 12], 'black': [] }"
     index = index_rows([{"code": "def f(d): return len(d)", "input": arguments, "output": "4"}])
