@@ -93,5 +93,6 @@ def _load(url: str) -> SheetRows | None:
         return None
     shapes = [(tuple(columns), tuple(formats)) for columns, formats in stored_shapes]
     for index, (number, shape, *text_indices) in enumerate(rows):  # in place, to save memory
-        rows[index] = SheetRow(number, *shapes[shape], tuple(map(texts.__getitem__, text_indices)))
+        columns, formats = shapes[shape]
+        rows[index] = SheetRow(number, columns, formats, tuple(map(texts.__getitem__, text_indices)))
     return SheetRows(name, rows)
