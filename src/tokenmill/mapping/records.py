@@ -59,9 +59,12 @@ def describe_cause(failure: ItemRecord) -> str:
 
     >>> describe_cause(failure_record(0, "exit code 1", f"trying\nno such file\n{STDOUT_LABEL}42"))
     'no such file'
+    >>> describe_cause(failure_record(0, "exit code 1", "no such file\nthe command's stdout:"))
+    'no such file'
     """
     message, details = json.loads(failure.data)
-    lines = details.partition(STDOUT_LABEL)[0].strip().splitlines()
+    # If the output is blank, the label ends the details and has lost its space.
+    lines = details.partition(STDOUT_LABEL.rstrip())[0].strip().splitlines()
     cause = " ".join(lines[-1].split())[:_MAX_CAUSE_CHARACTERS] if lines else ""
     return "" if cause in message else cause
 
