@@ -466,6 +466,19 @@ def test_map_warns_when_the_function_captures_a_secret(monkeypatch, capsys):
 
 
 @pytest.mark.not_quick
+def test_map_error_has_no_part_of_a_secret_at_which_its_message_is_cut(monkeypatch):
+    monkeypatch.setenv("LAB_API_KEY", "made-up-0123456789")
+
+    def fail(padding):
+        raise ValueError(padding + os.environ["LAB_API_KEY"] + padding)
+
+    run_map(fail, ["x" * 278], return_exceptions=True)
+    message = tokenmill.open_run("run").jobs["map"].message
+    assert "x***x" in message
+    assert "made-up" not in message
+
+
+@pytest.mark.not_quick
 def test_map_pickle_files_are_private():
     before = os.umask(0o002)
     try:

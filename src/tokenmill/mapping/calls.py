@@ -40,8 +40,6 @@ from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_rec
 from tokenmill.mapping.signals import SignalWatch
 from tokenmill.mapping.submitit.items import ItemJobs
 
-_MAX_MESSAGE_CHARACTERS = 300
-
 
 class ChildSetup(NamedTuple):
     """The first message to a child, with all that it needs to load the function.
@@ -212,4 +210,4 @@ def _describe(error: BaseException, position: int, prefix: str = "") -> ItemReco
     frames = error.__traceback__.tb_next if error.__traceback__ else None
     described = traceback.TracebackException(type(error), error, frames)
     message = " ".join(f"{prefix}{type(error).__name__}: {described}".split()).removesuffix(":")
-    return failure_record(position, message[:_MAX_MESSAGE_CHARACTERS], "".join(described.format()))
+    return failure_record(position, message, "".join(described.format()))

@@ -32,6 +32,7 @@ SAVE_SECONDS = 30.0  # interval at which the outcomes so far are saved
 KILL_WAIT_SECONDS = 60.0
 """Time to wait for the scheduler's SIGKILL: twice SLURM's default delay after SIGTERM."""
 _MAX_NAMED = 5
+_MAX_MESSAGE_CHARACTERS = 300
 _KILLED_FROM_OUTSIDE = (-signal.SIGKILL, -signal.SIGTERM)
 """Exit codes of a child that something else has killed."""
 _idle: dict[int, tuple[str, FunctionProcess]] = {}
@@ -232,7 +233,7 @@ class _Batch:
                 elif is_loaded:
                     self._handle_outcome(record)
                 else:  # a failure before LOADED belongs to no item
-                    raise self._load_error(*json.loads(record.data))
+                    raise self._load_error(*self._read_failure(record))
 
             # Pass on a request to stop, save the outcomes if that is due, and fail an item that hangs.
             if is_loaded and task.stop_requested():
@@ -294,7 +295,7 @@ class _Batch:
             self.results.append(record)
             self._unsaved.append(record)
             return
-        message, traceback = map(self._task.redact, json.loads(record.data))
+        message, traceback = self._read_failure(record)
         failure = failure_record(record.position, message, traceback)
         self._task.log.error("%s", f"{self._describe_failure(failure)}\n{traceback}".rstrip())
         if self._task.stop_requested():  # the scheduler's signal may have caused the failure
@@ -305,6 +306,12 @@ class _Batch:
                 self._task.report_phase(f"continuing after the failure of {self._describe_failure(failure)}")
             self._failures.append(failure)
             self._unsaved.append(failure)
+
+    def _read_failure(self, record: ItemRecord) -> tuple[str, str]:
+        """Return a failure's shortened message and its traceback, without secrets."""
+        # Redact before cutting, because half of a secret would not be recognized.
+        message, traceback = map(self._task.redact, json.loads(record.data))
+        return message[:_MAX_MESSAGE_CHARACTERS], traceback
 
     def _handle_death(self, exit_code: int, output: str, *, is_loaded: bool) -> None:
         """Handle the death of the child: give the current item a second try, or record its failure."""
