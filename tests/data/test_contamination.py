@@ -189,7 +189,7 @@ def test_puzzle_full_of_names_is_found_with_other_names_but_not_with_its_own_in_
 
 def test_ruled_line_is_no_copy_of_a_grid_of_asterisks():
     grid = f"grid = {[['*'] * 10] * 10}"
-    index = index_rows([{"question": "Draw it.", "answer": grid}])
+    index = index_rows([{"question": "Draw it.", "code": "pass", "tests": [grid]}])
     assert find_ids(index, grid) == ["row 1"]
     assert find_ids(index, "*" * 120) == []
 

@@ -72,7 +72,7 @@ _MIN_CLOSE_SCORE = 0.89
 _MIN_OPERATOR_SHARE = 0.03
 """A part with this share of operators among its words has formulas or code."""
 _MAX_OPERATOR_SHARE = 2 / 3
-"""An answer with more operators, such as a grid of asterisks, resembles any ruled line unless it is whole."""
+"""An answer or other text with more operators must be whole, since a grid of them resembles a ruled line."""
 _MAX_SHARE_OF_VARIATIONS = 0.1
 """Text that a larger share of an evaluation set has is an instruction."""
 _MAX_LOSS_BY_RENAMING = 0.9
@@ -153,7 +153,8 @@ def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Seque
     is_instruction = counts > np.maximum(MAX_ITEMS_OF_OWN_TEXT, max_variations[table["item"]])[part_of_word]
     min_sizes = np.where(is_answer & has_formulas, _MIN_EDITABLE_CODE_SIZE, _MIN_EDITABLE_SIZE)
     is_editable = measure_without(is_instruction | is_allowed) >= min_sizes
-    is_editable &= ~is_answer | (num_operators <= _MAX_OPERATOR_SHARE * (table["end"] - table["start"]))
+    is_question = table["role"] == QUESTION
+    is_editable &= is_question | (num_operators <= _MAX_OPERATOR_SHARE * (table["end"] - table["start"]))
     is_editable &= _count_equal_parts(table, wording, owners) <= MAX_ITEMS_OF_OWN_TEXT
 
     has_little_own_text = measure_without(counts > MAX_ITEMS_OF_OWN_TEXT) < _MIN_OWN_PROSE_SIZE
@@ -169,7 +170,7 @@ def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Seque
     )
 
     # Lighten the names and numbers of a question that has so many that it would be missed with other ones.
-    is_renamable = is_editable & (table["role"] == QUESTION)
+    is_renamable = is_editable & is_question
     is_renamable &= sum_by_part(sizes * ~is_slot) >= _MIN_WORDING_SHARE * table["size"]
     max_share = _MAX_LOSS_BY_RENAMING * (1 - table["min_score"])
     max_slot_weights = sum_by_part(weights * ~is_slot) * max_share / (1 - max_share)
