@@ -73,7 +73,7 @@ def test_quickstart_trains_a_model_that_completes_a_sentence_repeated_in_its_cra
 
     # The summary compares the trained model with step 0 and with chance.
     titles = [line for line in summary.splitlines() if line.startswith(("Held-out", "Multiple", "Scores"))]
-    assert titles == ["Held-out loss compared with n-gram models", "Scores by benchmark"]
+    assert titles == ["Scores by benchmark", "Held-out loss compared with n-gram models"]
     assert re.search(r"^benchmark .* random +step 0 +trained", summary, re.MULTILINE)
     assert re.search(r"^continuation +accuracy per character +\d+ +25.0 ", summary, re.MULTILINE)
     assert "Chance is expected" in " ".join(summary.split())

@@ -57,7 +57,9 @@ def test_multi_rank_job_does_not_inherit_fast_paths_disabled_by_earlier_job_of_o
         with job_scope():
             assert not off_now()
         for world_size, expected in [(1, set(PLAIN)), (2, set())]:
-            task_engine(EngineConfig(device="cpu"), mock.Mock(world_size=world_size, local_rank=0))
+            task = mock.Mock(world_size=world_size, local_rank=0)
+            task.job.resources.threads = 0
+            task_engine(EngineConfig(device="cpu"), task)
             assert off_now() == expected
 
 
