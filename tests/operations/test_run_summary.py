@@ -36,6 +36,7 @@ def test_summary_counts_every_loss_although_other_results_fill_its_tables(summar
     rows = {"kind": "bars", "title": "Rows", "rows": [["kept", 7], ["too_long", 3]]}
     reading = {"name": "read", "broken": [["json", 9]], "skipped": [["type_warcinfo", 4], ["empty", 2]]}
     reading["noted"] = [["pdf_partly_scanned", 5], ["wiki_lost_inline_convert", 1]]
+    reading["noted"].append(["pdf_running_lines_removed", 3])
     text = summarize(rows, reading=[reading])
     assert "filter kept 670 of 1,733 documents, and dropped 358 for c4_quality: curly_bracket" in text
     assert "Rows of last: 7 kept, 3 too_long\n" in text

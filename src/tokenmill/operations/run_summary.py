@@ -47,8 +47,11 @@ _BACKGROUND_TITLES = (
 """Title prefixes of the results that repeat or explain another result."""
 _STATISTICS_TITLES = ("All documents", "Means by ", "Sample of the statistics")
 """Title prefixes of a corpus's statistics, which are the result only of a run that drops no documents."""
-_RECORDS_WITHOUT_DOCUMENTS = ("type_warcinfo", "type_request", "type_metadata")
-"""The skipped records of a web archive that never hold a document."""
+_ROUTINE_COUNTS = ("type_warcinfo", "type_request", "type_metadata", "pdf_running_lines_removed")
+"""Counts that are no loss and need no action, so that only the report has them.
+
+They are a web archive's records that never hold a document, and PDFs whose headers and footers were removed.
+"""
 _WIKI_TEMPLATE_PREFIX = "wiki_lost_inline_"
 """Prefix of the counts for single wiki templates, whose total is ``wiki_lost_inline``."""
 
@@ -223,7 +226,7 @@ def _list_faulty_records(reading: Sequence[Mapping[str, Any]]) -> list[str]:
             f"{count:,} {label}: {kind}"
             for group, label in RECORD_GROUP_LABELS.items()
             for kind, count in row[group]
-            if kind not in _RECORDS_WITHOUT_DOCUMENTS and not kind.startswith(_WIKI_TEMPLATE_PREFIX)
+            if kind not in _ROUTINE_COUNTS and not kind.startswith(_WIKI_TEMPLATE_PREFIX)
         ]
         if counts:
             lines.append(f"Input records of {row['name']}: {'; '.join(counts)}")
