@@ -309,7 +309,8 @@ def test_parquet_tool_calls_do_not_gain_null_arguments_from_other_rows(model, tm
 
 def test_rows_with_tools_are_rejected_if_chat_template_has_no_tool_support(model, tmp_path):
     rows = write_rows(tmp_path / "rows.jsonl", [{"messages": [ASK, CALLS], "tools": [ADD]}])
-    with pytest.raises(InputError, match=r"(?s)template_without_tools.*chat_template=chatml"):
+    message = r"(?s)rows use tools.*% of the rows.*checked so far.*_without_tools.*--chat-template chatml"
+    with pytest.raises(InputError, match=message):
         prepare(model, rows)
     (model / CONFIG_NAME).write_text('{"eos_token": "<s>"}')
     (model / "generation_config.json").unlink(missing_ok=True)

@@ -59,8 +59,8 @@ _FIXES = {
     "text_and_ids": "list the text columns or the token columns to learn from, as in "
     "--set 'jobs.JOB.config.only_columns=[input_ids,labels]'",
     "unknown_token": "tokenize the rows with this model's tokenizer, or pass them as text",
-    "template_without_tools": "use a template with tools: --set jobs.JOB.config.chat_template=chatml if the "
-    "model has <|im_start|>, else plain",
+    "template_without_tools": "use a template with tools: --chat-template chatml if the model has "
+    "<|im_start|>, else --chat-template plain",
 }
 OVERLAP_COUNTER = "rows_also_in_eval_data"
 OVERLAP_WARNING = (
@@ -258,17 +258,20 @@ def _report(task: Task, kind: Kind, counts: Counter[str], first_errors: Mapping[
     malformed = Counter({reason: counts[reason] for reason in first_errors if reason not in _FILTERS})
     share = task.job.tolerance.broken_share
     if malformed.total() > share * counts.total():
-        [(reason, count)] = malformed.most_common(1)
+        [(reason, _)] = malformed.most_common(1)
         fix = _FIXES.get(reason, "fix them")
         if reason == "no_column":
             fix = f"name the columns: {_COLUMN_OPTIONS[kind]}"
         if counts["kept"] or task.num_shards > 1:  # otherwise no row would be left
             fix += "; or continue without these rows: --set jobs.JOB.tolerance.broken_share=1"
+        what = "too many rows are malformed"
+        if reason == "template_without_tools":
+            what = "too many rows use tools in a way that the model's chat template cannot express"
         raise InputError(
-            "too many rows are malformed",
+            what,
             where=first_errors[reason],
-            expected=f"at most {share:.3g} of {counts.total():,} rows",
-            got=f"{malformed.total():,}, of which {count:,} {reason}",
+            expected=f"at most {100 * share:.3g}% of the rows",
+            got=_describe_dropped(malformed, counts.total()),
             fix=fix,
         )
 
@@ -279,14 +282,20 @@ def _check_flawed_share(task: Task, counts: Counter[str], first_errors: Mapping[
     share = max(_MAX_FLAWED_SHARE, task.job.tolerance.broken_share)
     if flawed.total() <= share * max(counts.total(), _MIN_COUNTED_ROWS):
         return
-    [(reason, count)] = flawed.most_common(1)
+    [(reason, _)] = flawed.most_common(1)
     fix = "fix them; or continue without these rows: --set jobs.JOB.tolerance.broken_share=1"
     if reason != "empty_answer":
         fix += "; or train on them: --set jobs.JOB.config.keep_flawed_rows=true"
     raise InputError(
         "too many rows are flawed, and would be left out of the training",
         where=first_errors[reason],
-        expected=f"at most {share:.3g} of {counts.total():,} rows",
-        got=f"{flawed.total():,}, of which {count:,} {reason}",
+        expected=f"at most {100 * share:.3g}% of the rows",
+        got=_describe_dropped(flawed, counts.total()),
         fix=fix,
     )
+
+
+def _describe_dropped(dropped: Counter[str], num_checked: int) -> str:
+    """Say how many rows were dropped, and the main reason. The checked rows may be a sample or one shard."""
+    [(reason, count)] = dropped.most_common(1)
+    return f"{dropped.total():,} of the {num_checked:,} rows checked so far ({count:,} {reason})"

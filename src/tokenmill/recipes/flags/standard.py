@@ -345,7 +345,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "chat-template": StandardOption(
         "NAME",
-        "Chat template for a model without one: plain, chatml, or Jinja.",
+        "Chat template instead of the model's: plain, chatml, or Jinja.",
         "examples:chat_template",
         is_for_all=True,
     ),
