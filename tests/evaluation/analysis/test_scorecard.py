@@ -2,6 +2,8 @@
 
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.analysis.leaderboard import LeaderboardConfig, board_of, page
+from tokenmill.evaluation.analysis.short_scores import shorten_results
+from tokenmill.evaluation.grading.diagnosis import counts_of
 
 CUT = "2 of 4 answers were truncated at the token limit. Raise writing.max_new_tokens"
 
@@ -38,6 +40,15 @@ def test_scorecard_shows_an_lm_eval_group_as_one_benchmark_and_merges_its_warnin
     assert warning.endswith("Raise benchmarks.max_new_tokens (also for 1 more of the tasks of ruler)")
     [warning] = scorecard.warnings_of(dict.fromkeys("abcdefg", result))
     assert warning.endswith("(also for b, c, d, and 3 more)")
+
+
+def test_short_summary_leaves_out_only_the_count_that_a_warning_repeats() -> None:
+    counts = {"num_answers": 4, "num_truncated_answers": 2, "num_unparsed_answers": 2}
+    warned = task({"exact_match": 0.5}, **counts, warnings=[CUT])
+    result = {"tasks": {"alone": warned, "member": warned}, "groups": {"group": {"members": ["member"]}}}
+    shortened = shorten_results({"m": result})["m"]
+    assert counts_of(shortened, "alone") == "2 unparsed of 4"
+    assert counts_of(shortened, "group") == "2 truncated, 2 unparsed of 4"
 
 
 def test_leaderboard_ranks_the_core_benchmark_by_centered_accuracy() -> None:

@@ -8,6 +8,8 @@ from tokenmill.evaluation.analysis.scorecard import Models, Result, name_primary
 _STRING_METRICS = ("exact_match_strict", "exact_match_flexible")
 """Metrics that compare numbers as lm-eval's strings. The strict one needs the format ``#### 72``."""
 _WORD_F1 = "word_f1"
+_WARNING_BY_COUNT = {"num_truncated_answers": "were truncated", "num_unparsed_answers": "could not be parsed"}
+"""How the warning about each count goes on after "N of M answers" (see ``grading.diagnosis``)."""
 
 
 def shorten_results(models: Models) -> Models:
@@ -30,9 +32,12 @@ def _shorten_task(name: str, task: Result, models: Models) -> Result:
         left_out.add(_WORD_F1)
     metrics = {key: score for key, score in task["metrics"].items() if key not in left_out}
     shortened = {**task, "metrics": metrics}
-    # A warning that begins with the same count says it already.
-    for key in ("num_truncated_answers", "num_unparsed_answers"):
-        if any(warning.startswith(f"{task.get(key)} of ") for warning in task.get("warnings", ())):
+    groups = [group for result in models.values() for group in result["groups"].values()]
+    if any(name in group["members"] for group in groups):  # a group's row adds up the counts of its members
+        return shortened
+    for key, words in _WARNING_BY_COUNT.items():
+        repeat = f"{task.get(key)} of {task.get('num_answers')} answers {words}"
+        if any(warning.startswith(repeat) for warning in task.get("warnings", ())):
             del shortened[key]
     return shortened
 
