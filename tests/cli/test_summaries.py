@@ -29,13 +29,13 @@ def read_page(page):
 
 
 def summarize(command):
-    """Run a command, check that its standard output fits one screen, and return that output."""
+    """Run a command, check that its standard output fits one screen, and return both streams."""
     done = CliRunner().invoke(app, shlex.split(command))
     assert done.exit_code == 0, done.output
     lines = done.stdout.splitlines()
     assert len(lines) <= MAX_LINES, done.stdout
     assert max(map(len, lines)) <= MAX_COLUMNS, done.stdout
-    return done.stdout
+    return done.stdout + done.stderr
 
 
 def run_example(page, pattern, flags=""):
@@ -49,7 +49,7 @@ def run_example(page, pattern, flags=""):
     ("page", "pattern", "result"),
     [
         ("crawl.md", "run web", "results: runs/web/latest/tokens/train/"),
-        ("load-data.md", "run documents", "results: corpus.parquet"),
+        ("load-data.md", "run documents", "documents in corpus.parquet: 1"),
         ("first-pretraining.md", "run own-model .*--minutes 1", "the trained model"),
     ],
     ids=["web", "documents", "own-model"],

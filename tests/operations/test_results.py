@@ -170,14 +170,14 @@ def test_next_step_hints_are_printed_only_for_a_complete_run_with_results(tmp_pa
     assert f'tokenmill generate {tmp_path} "The first words"' in text
 
 
-@pytest.mark.parametrize(("output_file", "result"), [("", "latest/sft/checkpoint/"), ("a.csv", ": a.csv")])
-def test_summary_ends_with_one_path_and_one_command(output_file, result, tmp_path, capsys):
+@pytest.mark.parametrize("has_output_file", [False, True])
+def test_summary_ends_with_one_command_and_names_no_unwritten_file(has_output_file, tmp_path, capsys):
     job = {"name": "sft", "outputs": [{"name": "checkpoint/index.json"}], "is_last": True}
     report = {"totals": {"state": "complete"}, "jobs": [{**job, "training": {"step": 1}}]}
     (tmp_path / "latest").mkdir()
-    print_next(report, str(tmp_path), is_brief=True, is_chat=True, output_file=output_file)
-    path, command = capsys.readouterr().out.splitlines()
-    assert path.endswith(result)
+    print_next(report, str(tmp_path), is_brief=True, is_chat=True, has_output_file=has_output_file)
+    *paths, command = capsys.readouterr().out.splitlines()
+    assert paths == ([] if has_output_file else [f"results: {tmp_path}/latest/sft/checkpoint/"])
     assert command == f"talk to the model: tokenmill chat {tmp_path}"
 
 

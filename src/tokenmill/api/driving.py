@@ -847,7 +847,7 @@ def _show_results(
             run_dir,
             is_brief=is_brief,
             is_chat=has_converted_chat_model(run_dir),
-            output_file=arguments.output_request.path if arguments.output_request else "",
+            has_output_file=arguments.output_request is not None,
         )
 
     output.show(value, print_text, quiet=report_url)

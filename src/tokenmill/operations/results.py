@@ -10,7 +10,6 @@ the titles from here. Their texts come from models, web pages and users, so cont
 before printing.
 """
 
-import os
 import shlex
 import textwrap
 from collections.abc import Collection, Mapping, Sequence
@@ -346,7 +345,7 @@ def print_next(
     *,
     is_brief: bool = False,
     is_chat: bool = False,
-    output_file: str = "",
+    has_output_file: bool = False,
 ) -> None:
     """Print where the outputs of a complete run are, and the commands to try the model that it trained.
 
@@ -355,7 +354,7 @@ def print_next(
         run_dir: the run's folder.
         is_brief: name only the main result and one command, instead of all outputs and commands.
         is_chat: treat the model as a chat model, even if the run has no ``examples`` output.
-        output_file: the file of ``--output``, if any, which is then the main result.
+        has_output_file: the main result is the file of ``--output``, which is named once it is written.
     """
     # An object store has no links, so its results are only in the folders of the jobs.
     has_links = storage.exists(storage.join(run_dir, "latest"))
@@ -376,9 +375,7 @@ def print_next(
     if not is_brief:
         print(f"results: {results_url}/")
         print(wrap(" ".join(ports)))
-    elif output_file:
-        print(f"results: {output_file.removeprefix(os.path.join(os.getcwd(), ''))}")
-    elif "sweep" not in report:
+    elif not has_output_file and "sweep" not in report:
         main_result = _choose_main_result(report, ports) if has_links else ""
         print(f"results: {results_url}/{main_result}")
 
