@@ -2,6 +2,7 @@
 
 import json
 import sys
+from dataclasses import replace
 
 import pytest
 from tools.bench.workloads import data_sides
@@ -74,6 +75,13 @@ def test_one_call_is_spelled_as_a_command_and_in_python(tmp_path):
     assert words[1:] == ["run", "tokens", *flags]
     words = make_bench(tmp_path, "python").spell_call("run", "tokens", **options)
     assert json.loads(words[-1]) == ["run", ["tokens"], options]
+
+
+@pytest.mark.parametrize(("name", "through"), [("sft", "python"), ("decoding", "command")])
+def test_row_says_how_tokenmill_was_really_called(tmp_path, name, through):
+    workload = replace(WORKLOADS[name], own=make_side(1, 1), reference=None)
+    row = measure_workload(name, workload, make_bench(tmp_path, "python"), scale=0, num_rounds=1)
+    assert row["through"] == through
 
 
 def test_meter_separates_the_streams_and_reports_a_crash_with_its_output(tmp_path):

@@ -5,6 +5,8 @@
     python -m tools.bench.workloads filter remove-pii --through python --scale 0.2
     python -m tools.bench.workloads --peers PEERS --scale 0     # only try every row
 
+The rows that call tokenmill in only one way ignore --through. The field `through` says how each row did it.
+
 table.py has the rows. Each side runs on a tiny and on a large input, in turns with the other side, and the
 median of the rounds counts. The tiny input gives the fixed cost, and the difference is the marginal cost.
 Times cover all processes, and memory is the peak of the largest one. A row is ok if both sides did the same

@@ -104,6 +104,8 @@ class Workload:
     """Whether the figure for the tiny input is subtracted."""
     max_mb: float = math.inf
     """The limit of our largest process."""
+    through: Literal["", "command", "script"] = ""
+    """How our side is called, if it does not follow --through."""
 
 
 def within(share: float) -> Callable[[Any, Any], bool]:
@@ -145,7 +147,8 @@ def measure_workload(name: str, workload: Workload, bench: Bench, *, scale: floa
 
     results = [result for _, result in last]
     is_same_work = all(results) and (len(sides) == 1 or bool(workload.agree(*results)))
-    fields: dict[str, Any] = {"over": workload.over, "through": bench.through, "is_same_work": is_same_work}
+    fields: dict[str, Any] = {"over": workload.over, "is_same_work": is_same_work}
+    fields["through"] = workload.through or bench.through
     fields["results"] = [len(result) if isinstance(result, set) else result for result in results]
     if not scale:
         return new_row(name, last[0][0].cpu_seconds, "CPU seconds in a trial", 2, ok=is_same_work, **fields)

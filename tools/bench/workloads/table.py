@@ -132,7 +132,8 @@ def compare_fine_tuning(method: str, num_steps: int, **fields: Any) -> Workload:
 def compare_first_token(ours: str, theirs: str, **fields: Any) -> Workload:
     """Return a row of the wait for a first token."""
     sides = vary(models.wait_for_token, ours, theirs)
-    return Workload(*sides, theirs, ONE_TOKEN, figure="first_output_seconds", is_marginal=False, **fields)
+    fields |= {"figure": "first_output_seconds", "is_marginal": False, "through": "command"}
+    return Workload(*sides, theirs, ONE_TOKEN, **fields)
 
 
 # The formatter would give each value a line of its own.
@@ -183,13 +184,14 @@ WORKLOADS = {
     },
     "bpe-encoding": Workload(
         partial(data.encode, "tokenmill", True), partial(data.encode, "tokenizers", True),
-        "the package tokenizers, with GPT-2's", Sizes(3, 15_000, "rows of 3 kB"), 0.125, 0.1),
+        "the package tokenizers, with GPT-2's", Sizes(3, 15_000, "rows of 3 kB"), 0.125, 0.1,
+        through="script"),
     "encode-tokenizers": Workload(
         partial(data.encode, "tokenmill", False), partial(data.encode, "tokenizers", False),
-        "the package tokenizers", Sizes(3, 5000, "rows of 3 kB"), 0.5, 0.1),
+        "the package tokenizers", Sizes(3, 5000, "rows of 3 kB"), 0.5, 0.1, through="script"),
     "encode-gpt2": Workload(  # its limit is meant for byte-level tokenizers
         *vary(partial(data.encode, "tokenmill"), False, True), "our encoder with GPT-2's tokenizer",
-        Sizes(3, 15_000, "rows of 3 kB"), 3, 1.5, agree=is_unrelated),
+        Sizes(3, 15_000, "rows of 3 kB"), 3, 1.5, agree=is_unrelated, through="script"),
     "fineweb": compare_crawl(partial(data.own_crawl, "fineweb"), 640, at_most=0.42, aim=0.25),
     "fineweb-language-first": compare_crawl(
         partial(data.own_crawl, "fineweb", language_first=True), 640, at_most=0.33, aim=0.17),
@@ -205,7 +207,7 @@ WORKLOADS = {
         is_marginal=False, max_mb=MAX_PROCESS_MB),
     "datatrove-script": Workload(
         *vary(data.run_datatrove_script), "the same script under datatrove", Sizes(10, 161, "pages"), 1.1,
-        is_marginal=False),
+        is_marginal=False, through="command"),
     "dump-fineweb": compare_dump("fineweb"),
     "dump-web": compare_dump("web"),
 
@@ -216,7 +218,7 @@ WORKLOADS = {
         "gpt2", True, Sizes(2, 200, "steps"), at_most=1, is_marginal=False),
     "1f1b": Workload(
         *vary(training.train_pipeline), "torchtitan", Sizes(2, 24, "steps"), 1.05, 0.65,
-        agree=training.has_same_losses, peer="torchtitan"),
+        agree=training.has_same_losses, peer="torchtitan", through="command"),
     "sft": compare_fine_tuning("sft", 12, at_most=0.48, aim=0.33, agree=within(0.01)),
     "dpo": compare_fine_tuning("dpo", 16, agree=within(0.01)),
     "rloo": compare_fine_tuning("rloo", 12, agree=training.has_similar_lengths),
@@ -232,7 +234,7 @@ WORKLOADS = {
         agree=lambda ours, theirs: ours <= theirs / 4),
     "decoding": Workload(
         models.own_decoding, models.peer_decoding, "llama.cpp", Sizes(16, 1500, "tokens"),
-        agree=models.is_same_decoding, peer="llama.cpp"),
+        agree=models.is_same_decoding, peer="llama.cpp", through="command"),
     "export-memory": Workload(  # the aim is twice the largest tensor
         models.export_model, models.weigh_model, "the size of the weights", ONE_MODEL, 1.2, 0.42,
         at_least=-1, agree=within(0.01), figure="peak_mb"),
