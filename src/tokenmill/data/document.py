@@ -22,7 +22,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from itertools import islice
 from operator import attrgetter
-from typing import Any, BinaryIO, Protocol
+from typing import Any, BinaryIO, Protocol, TypeVar
 
 import orjson
 import zstandard
@@ -36,6 +36,7 @@ FRAME_BYTES = 1 << 20
 SOURCE_KEY = "tokenmill_source"
 """The key of ``Document.source`` in the stored metadata. A column named ``source`` belongs to the user."""
 _POSITION_BITS = 40  # the low bits of a document's key, which hold its position in its file
+_Record = TypeVar("_Record")
 _SKIPPABLE = struct.Struct("<II")  # start of a skippable frame: magic number, size of the payload
 _HEADER = struct.Struct("<6sH")  # format name, version
 _HEADER_MAGIC = 0x184D2A50
@@ -170,9 +171,9 @@ def first_key(file_index: int) -> int:
     return file_index << _POSITION_BITS
 
 
-def batched(documents: Iterable[Document], size: int) -> Iterator[list[Document]]:
-    """Yield lists of ``size`` documents. The last list may be shorter."""
-    iterator = iter(documents)
+def batched(records: Iterable[_Record], size: int) -> Iterator[list[_Record]]:
+    """Yield lists of ``size`` documents or other records. The last list may be shorter."""
+    iterator = iter(records)
     return iter(lambda: list(islice(iterator, size)), [])
 
 

@@ -27,6 +27,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.data.document import batched
+
 Array = npt.NDArray[Any]
 SPELLING, QUESTION, OPENING, ANSWER, RANK, IS_GIVEN, SIGNATURE = range(7)
 """The columns of a row's fingerprint.
@@ -49,6 +51,8 @@ _HALF_WEIGHT_SHARE = 0.05
 """A piece that this share of the questions have weighs about half as much as a unique one."""
 _NUM_SAMPLED = 256
 """Number of questions from which the frequencies of pieces and phrases are estimated."""
+_BATCH_QUESTIONS = 32
+"""Number of questions that are signed together, to save NumPy calls. More would take much memory."""
 _TEMPLATE_SHARE = 0.1
 _MIN_COPIES = 5
 _MIXER = np.uint64(0x9E3779B97F4A7C15)
@@ -138,19 +142,27 @@ def take_fingerprints(questions: Iterable[tuple[RowQuestion, bool]], counts: Arr
     """
     signer = _Signer(counts)
     table = array("Q")
-    for question, is_given in questions:
-        words = [] if question.is_exact else split_words(question.first)
-        rank = question.rank
-        first_hash = _hash_words(words) if words else rank
-        question_hash = first_hash
-        if question.later or question.system:
-            later_words = split_words(question.later)
-            question_hash = _hash_words([*split_words(question.system), str(first_hash), *later_words])
-            words += later_words
-        answer_hash = _hash(question.answer)
-        table.extend((question.spelling, question_hash, first_hash, answer_hash, rank, is_given))
-        table.frombytes(signer.sign(words[:_MAX_WORDS] or [str(question_hash)]))
+    for batch in batched(questions, _BATCH_QUESTIONS):
+        hashed = [_hash_question(question) for question, _ in batch]
+        signatures = signer.sign([words for _, words in hashed])
+        for (_, is_given), (hashes, _), signature in zip(batch, hashed, signatures, strict=True):
+            table.extend((*hashes, is_given))
+            table.frombytes(signature)
     return np.asarray(table, np.uint64).reshape(-1, NUM_COLUMNS)
+
+
+def _hash_question(question: RowQuestion) -> tuple[tuple[int, ...], list[str]]:
+    """Return the columns of a fingerprint up to ``RANK``, and the words for its signature."""
+    words = [] if question.is_exact else split_words(question.first)
+    rank = question.rank
+    first_hash = _hash_words(words) if words else rank
+    question_hash = first_hash
+    if question.later or question.system:
+        later_words = split_words(question.later)
+        question_hash = _hash_words([*split_words(question.system), str(first_hash), *later_words])
+        words += later_words
+    hashes = question.spelling, question_hash, first_hash, _hash(question.answer), rank
+    return hashes, words[:_MAX_WORDS] or [str(question_hash)]
 
 
 def count_max_copies(num_questions: int) -> float:
@@ -177,29 +189,48 @@ class _Signer:
         is_phrase = self._hashes >= 2**32  # pieces have 32-bit hashes, and phrases 64-bit ones
         self._has_template = (self._counts[is_phrase] > self._max_copies).any()
 
-    def sign(self, words: list[str]) -> bytes:
-        """Return the signature of a non-empty list of words."""
-        pieces = _hash_pieces(self._remove_template(words) or words)
+    def sign(self, questions: list[list[str]]) -> list[bytes]:
+        """Return the signature of each question, which is a non-empty list of words."""
+        if self._has_template:
+            questions = self._remove_templates(questions)
+        pieces_by_question = list(map(_hash_pieces, questions))
+        pieces = np.concatenate(pieces_by_question)
         counts = self._count(pieces)
         # A common piece gets a high cost, which makes it less likely to have the lowest draw.
         costs = (counts + _MIN_COPIES + _HALF_WEIGHT_SHARE * self._total) / (self._total + 1 - counts)
-        draws = (pieces.astype(np.uint32)[:, None] * _PERMUTATIONS).astype(np.float32)
-        draws *= costs[:, None]
-        # The lowest draw identifies its piece. Its last byte does too, except for 1 collision in 256.
-        return bytes(draws.min(axis=0).view(np.uint32).astype(np.uint8))
+        pieces = pieces.astype(np.uint32)
+        signatures = []
+        for span in _list_spans(pieces_by_question):
+            draws = (pieces[span, None] * _PERMUTATIONS).astype(np.float32)
+            draws *= costs[span, None]
+            # The lowest draw identifies its piece. Its last byte does too, except for 1 collision in 256.
+            signatures.append(draws.min(axis=0).view(np.uint32).astype(np.uint8).tobytes())
+        return signatures
 
     def _count(self, hashes: Array) -> Array:
         """Return how many sampled questions have each hash, or 1 if the hash is not in the table."""
-        indices = self._hashes.searchsorted(hashes, "right") - 1
-        return np.where(self._hashes[indices] == hashes, self._counts[indices], np.float32(1))
+        distinct, inverse = np.unique(hashes, return_inverse=True)  # sorted values are found faster
+        indices = self._hashes.searchsorted(distinct, "right") - 1
+        return np.where(self._hashes[indices] == distinct, self._counts[indices], np.float32(1))[inverse]
 
-    def _remove_template(self, words: list[str]) -> list[str]:
-        """Remove the words that are part of a phrase which many questions share."""
-        if not self._has_template or len(words) < _PHRASE_WORDS:
-            return words
-        starts_template = self._count(_hash_phrases(words)) > self._max_copies
-        is_outside_template = ~np.convolve(starts_template, np.ones(_PHRASE_WORDS, bool))
-        return list(itertools.compress(words, is_outside_template.tolist()))
+    def _remove_templates(self, questions: list[list[str]]) -> list[list[str]]:
+        """Remove the words that are part of a phrase which many questions share, unless none would stay."""
+        phrases_by_question = list(map(_hash_phrases, questions))
+        starts_template = self._count(np.concatenate(phrases_by_question)) > self._max_copies
+        shortened = []
+        for words, span in zip(questions, _list_spans(phrases_by_question), strict=True):
+            kept = words
+            if starts_template[span].any():
+                is_outside_template = ~np.convolve(starts_template[span], np.ones(_PHRASE_WORDS, bool))
+                kept = list(itertools.compress(words, is_outside_template.tolist()))
+            shortened.append(kept or words)
+        return shortened
+
+
+def _list_spans(arrays: list[Array]) -> list[slice]:
+    """Return where each array is in the concatenation of all."""
+    borders = itertools.accumulate(map(len, arrays), initial=0)
+    return list(itertools.starmap(slice, itertools.pairwise(borders)))
 
 
 def _hash_pieces(words: list[str]) -> Array:

@@ -8,11 +8,12 @@ those that the user supplied for validation.
 
 import contextlib
 import functools
+import itertools
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
 from tokenmill.alignment.examples import Example, GroupedExample
 from tokenmill.alignment.heldout.files import RowFiles
@@ -30,7 +31,7 @@ from tokenmill.alignment.preparing.encoding import (
     report_notes,
 )
 from tokenmill.alignment.preparing.lengths import RowLengths
-from tokenmill.data.document import Document
+from tokenmill.data.document import Document, batched
 from tokenmill.data.formats.account import Account
 from tokenmill.data.task_reading import account_of
 from tokenmill.errors import FormatError, InputError
@@ -41,8 +42,11 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 _MAX_BUFFERED_BYTES = 2_000_000
 """Inputs up to this size are encoded before they are split, so that dropped rows cannot empty a side."""
+_BATCH_ROWS = 32
+"""Rows that are read, then encoded, then written together. The processor's caches then keep a step's code."""
 _SURVEYED_CHARACTERS = 32
 """Characters that the survey reads per token of ``max_total_tokens``: several times what is needed."""
+_Item = TypeVar("_Item")
 
 
 def split_examples(
@@ -125,9 +129,13 @@ def _split_rows(
 
     # Set up the encoding of the rows to split, and of the rows that the user gave for validation. It is lazy.
     encode = functools.partial(encode_rows, config, task, tokenizer)
+    batch_size = 1 if config.max_total_tokens else _BATCH_ROWS  # rows beyond the limit must not be counted
     rows: Iterable[EncodedRow] = encode(
-        files.list_training(task.shard), read, is_full=lambda: tokens_left <= 0
+        files.list_training(task.shard),
+        lambda pieces, account: _read_ahead(read(pieces, account), batch_size),
+        is_full=lambda: tokens_left <= 0,
     )
+    rows = _read_ahead(rows, batch_size)
     given_pieces = files.list_given(task.shard)
     read_given = functools.partial(read_unweighted, config)
     survey = functools.partial(_survey_shard, config, task, files, read)
@@ -163,6 +171,11 @@ def _split_rows(
     for row in given_rows:
         side = find_side(sides, row.question.spelling) if is_grouped and sides is not None else RowSide()
         yield row, side._replace(is_heldout=True)
+
+
+def _read_ahead(items: Iterable[_Item], batch_size: int) -> Iterator[_Item]:
+    """Yield the items one by one, but take ``batch_size`` of them from their source at a time."""
+    return itertools.chain.from_iterable(batched(items, batch_size))
 
 
 def _survey_shard(

@@ -42,6 +42,8 @@ CHATML_TEMPLATE = (
 )
 """ChatML with tools and reasoning, for models that have ChatML's tokens but no such template."""
 _TEMPLATES = {"plain": PLAIN_TEMPLATE, "chatml": CHATML_TEMPLATE}
+_MAX_LAZY_BYTES = 500_000
+"""A larger shard will need the fast encoder anyway, so its first rows are not left to the slow one."""
 NO_BLOCKS_WARNING = (
     "The chat template has no {% generation %} blocks, so loss_on: generation learns each answer up to its "
     "end token, as loss_on: assistant does"
@@ -56,8 +58,10 @@ def apply_template(config: PrepareConfig, task: Task, given: Tokenizer | None = 
     Raises:
         ConfigError: the template does not suit the tokenizer, or a template is needed and there is none.
     """
-    tokenizer = given or load_tokenizer(task.inputs("tokenizer"), is_lazy=True)
     template = config.chat_template
+    is_small = sum(piece.num_bytes for piece in task.inputs("rows")) <= _MAX_LAZY_BYTES
+    # With another template, a second tokenizer does the encoding.
+    tokenizer = given or load_tokenizer(task.inputs("tokenizer"), is_lazy=is_small or bool(template))
     stops = [tokenizer.token(stop_id) for stop_id in tokenizer.special.stop_ids]
     if template == "chatml" and "<|im_end|>" not in stops:
         raise ConfigError(

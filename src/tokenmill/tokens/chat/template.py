@@ -14,7 +14,7 @@ import functools
 import itertools
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
 from typing import Any
 
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
@@ -31,6 +31,7 @@ _PIECE_MARK = f"{_CONTROL}piece{_CONTROL}"
 GENERATION_MARK = f"{_CONTROL}generation{_CONTROL}"
 _MARK_VARIABLE = "_generation_mark"
 _REPORT_VARIABLE = "_report_message"
+_DICT_ATTRIBUTES = frozenset(dir(dict))
 
 
 class Prefixes:
@@ -185,8 +186,10 @@ class ChatEncoder:
             return self.ids(text)  # the texts between the special tokens cannot be encoded apart
         # Each text is followed by a slot for the next special token. The last slot is not needed.
         encoded = self._tokenizer.encode_flat(parts[0::2], end=(0,))
-        encoded.ids[encoded.ends[:-1] - 1] = special_ids
-        return list(encoded.ids[:-1].tolist())
+        ids: list[int] = encoded.ids.tolist()
+        for end, token_id in zip(encoded.ends.tolist(), special_ids, strict=False):
+            ids[end - 1] = token_id
+        return ids[:-1]
 
     def locate_special(self, text: str, ids: Sequence[int]) -> list[tuple[int, int, int]] | None:
         """Return each special token of a rendered text: its index in ``ids``, and its character range.
@@ -320,7 +323,20 @@ def _make_environment() -> Any:
     def to_json(value: Any, *, ensure_ascii: bool = False, **options: Any) -> str:
         return json.dumps(value, ensure_ascii=ensure_ascii, **options)  # Jinja's tojson would escape HTML
 
-    environment = jinja2.sandbox.ImmutableSandboxedEnvironment(
+    class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
+        """Gives the results of its base class, faster."""
+
+        def getattr(self, obj: Any, attribute: str) -> Any:
+            """Look up ``message.role`` without first raising and catching an AttributeError."""
+            if type(obj) is not dict or attribute in _DICT_ATTRIBUTES:
+                return super().getattr(obj, attribute)
+            return obj[attribute] if attribute in obj else self.undefined(obj=obj, name=attribute)
+
+        def make_globals(self, d: MutableMapping[str, Any] | None) -> dict[str, Any]:
+            """Return a dict, since every rendering copies the globals, which is slow for a ChainMap."""
+            return dict(super().make_globals(d))
+
+    environment = Sandbox(
         trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols", _generation(jinja2)]
     )
     environment.filters["tojson"] = to_json
