@@ -151,8 +151,6 @@ def print_trainings(views: Sequence[JobView], *, is_brief: bool = False) -> None
         progress = f"{view.status.name}: {progress_label(training)}"
         if is_brief and not training["num_unreadable"]:  # the line on goodput counts unreadable files
             print_wrapped(progress)
-            if training["num_unreadable"]:
-                print(f"  {goodput_label(training)}")
             continue
         print_heading(progress)
         print(f"  {goodput_label(training)}")

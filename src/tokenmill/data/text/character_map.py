@@ -13,7 +13,7 @@ from tokenmill.base.jit import compiled_lean
 
 _NUM_CODE_POINTS = 0x110000
 _MAX_RESULT_BYTES = 12  # three characters of four bytes
-# The values of the table of sizes that are no sizes.
+# Negative entries in the table of sizes, which mark characters without a stored result.
 _UNSEEN = -1
 _NEEDS_CONTEXT = -2
 
