@@ -127,7 +127,8 @@ def test_stopped_lora_run_exports_the_adapter_of_its_newest_checkpoint():
 @pytest.mark.not_quick
 def test_suggested_merge_command_of_a_second_sft_stage_names_the_first_stage_as_base():
     tune("one")
-    said = tune("two", "inputs.model=runs/one", "jobs.sft.config.lora={rank: 2, merge: false}")
+    tune("two", "inputs.model=runs/one", "jobs.sft.config.lora={rank: 2, merge: false}")
+    said = invoke("resume", "runs/two", "--details")
     assert "runs/one:sft.checkpoint --adapter runs/two:sft.adapter" in said
     assert "runs/one:sft.checkpoint" in invoke("generate", "runs/two:sft.adapter", "a")
     (base,) = Path("runs/one/jobs").glob("sft-*")
