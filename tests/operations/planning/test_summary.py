@@ -205,7 +205,8 @@ def test_plan_time_estimate_runs_independent_jobs_serially_locally_but_not_on_sl
 
 
 @pytest.mark.not_quick
-def test_plan_time_of_a_sweep_is_the_sum_of_the_time_budgets_of_its_members() -> None:
+def test_plan_time_of_a_sweep_is_the_sum_of_the_time_budgets_of_its_members(monkeypatch) -> None:
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)  # with one thread each, members run side by side
     assert summary(*OWN, "--sweep=jobs.train.config.seed=1,2,3")["seconds"] == pytest.approx(1800, rel=0.1)
 
 
