@@ -402,6 +402,7 @@ def test_local_and_processes_executors_write_identical_outputs(world):
     assert len(checksums("other")) == 6
 
 
+@pytest.mark.slow
 def test_cancel_ends_the_driver_and_its_processes(world):
     words = (str(RECIPES / "words.yaml"), "--run-dir", "run ü", "--set", "inputs.lines=lines ü.jsonl")
     program = [sys.executable, "-m", "tokenmill.cli", "run", *words, "--workers", "2"]

@@ -243,7 +243,7 @@ def python(folder: Path, *words: str) -> str:
     return done.stdout
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 @pytest.mark.usefixtures("examples")
 def test_documented_custom_job_example_runs(tmp_path: Path) -> None:
     (tmp_path / "pages").mkdir()

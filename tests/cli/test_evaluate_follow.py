@@ -219,6 +219,7 @@ def test_follower_refuses_to_lose_scores_and_releases_checkpoints_when_cancelled
     assert "have changed since the earlier checkpoints" in invoke("resume scores", code=1)
 
 
+@pytest.mark.slow
 def test_checkpoints_of_a_training_that_continues_with_a_new_source_wait_for_its_ended_follower():
     invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")
     invoke(FOLLOW)
@@ -303,6 +304,7 @@ def test_context_is_predicted_from_nested_and_default_trainer_options(prepared, 
 
 
 @pytest.mark.parametrize(("flags", "array"), [("", "0-0"), ("--set benchmarks.resources.tasks=2", "0-1")])
+@pytest.mark.slow
 def test_follower_starts_one_task_for_a_few_documents_unless_more_are_asked_for(fake_slurm, flags, array):
     invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")
     Path("site.yaml").write_text("poll_seconds: 0.2\nsettle_seconds: 0.2\n")
@@ -377,6 +379,7 @@ def test_training_that_cannot_see_the_evaluation_holds_checkpoints_until_it_ends
     assert list_checkpoints() == [8]
 
 
+@pytest.mark.slow
 def test_complete_run_beside_a_training_is_scored_once_also_when_repeated(prepared):
     invoke("run train.yaml --save-total-limit 1 --stop-at-step 2 --executor local --run-dir model")
     command = FOLLOW.replace("model", f"first={prepared}/whole model")
@@ -390,6 +393,7 @@ def test_complete_run_beside_a_training_is_scored_once_also_when_repeated(prepar
     assert find_baselines({"base": f"{prepared}/whole@all", "model": "model@all"}, None) == []
 
 
+@pytest.mark.slow
 def test_last_task_of_an_evaluation_merges_the_shards_without_another_slurm_job(prepared, fake_slurm):
     Path("site.yaml").write_text("poll_seconds: 0.2\nsettle_seconds: 0.2\n")
     invoke(f"evaluate {prepared}/whole@8 {TASKS} --site site.yaml --run-dir scores")

@@ -158,7 +158,7 @@ def test_doctor_dry_run_prints_the_batch_script_and_writes_nothing(tmp_path: Pat
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_doctor_runs_on_two_cpu_ranks_and_plan_accepts_its_hardware_file(tmp_path: Path) -> None:
     # Run the doctor on two CPU ranks. No check may break or hang.
     words = ["--ranks-per-node", "2", "--set", "jobs.doctor.config.matmul_seconds=0.1", "--json"]

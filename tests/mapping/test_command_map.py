@@ -158,6 +158,7 @@ def test_map_command_is_refused_if_a_large_folder_changes_or_an_output_is_delete
     assert Path("a.found").read_text() == "corpus/7\n"
 
 
+@pytest.mark.slow
 def test_map_command_is_refused_only_after_an_upgrade_of_a_package_that_it_uses(monkeypatch):
     versions = {"pyyaml": "1", "numpy": "1"}
     monkeypatch.setattr(surroundings, "installed_versions", lambda: dict(versions))

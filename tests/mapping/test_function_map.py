@@ -351,7 +351,7 @@ def test_map_remembers_the_files_of_a_native_reader_across_a_call_with_other_ite
         run_map(count, ["a", "b"])
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_map_refuses_old_results_after_a_file_of_a_native_reader_is_added_or_deleted():
     pyarrow = pytest.importorskip("pyarrow")
     parquet = pytest.importorskip("pyarrow.parquet")
@@ -446,7 +446,7 @@ def settings(tmp_path, monkeypatch):
     del sys.modules["map_settings"]
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_map_refuses_a_function_that_reads_a_module_variable_changed_after_import(settings):
     settings.scale(1)  # fills the caches
     settings.UNUSED = 3

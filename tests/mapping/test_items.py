@@ -111,6 +111,7 @@ def test_map_call_racing_with_another_call_does_not_run_the_same_item_twice(monk
     assert read_calls() == [1, 2]
 
 
+@pytest.mark.slow
 def test_map_does_not_resubmit_items_that_are_already_running(on_slurm):
     divide_all([0, 3, 1], detach=True, ntasks=1, **on_slurm)
     divide_all([1, 2], detach=True, **on_slurm)
@@ -122,6 +123,7 @@ def test_map_does_not_resubmit_items_that_are_already_running(on_slurm):
     assert read_calls() == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_local_map_waits_for_items_already_queued_on_slurm(on_slurm, monkeypatch, capsys):
     divide_all([1], detach=True, **on_slurm)
     assert divide_all([2]) == [6]

@@ -140,7 +140,7 @@ def read_fixes(output):
     return [shlex.split(options) for options in re.findall(r"(?m)^  (?:fix|or): .*?add (--set .*)$", output)]
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_suggested_language_threshold_keeps_the_promised_number_of_documents(run_documents, tmp_path):
     result, num_kept = run_documents("sw", "--language-threshold", "0.8")
     assert num_kept < 20

@@ -257,7 +257,7 @@ def run_on_texts(folder, *flags, resumes):
     assert not done.exit_code, done.output
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_converted_nanotron_run_resumed_from_step_6_matches_the_uninterrupted_run():
     tokenizer = small_tokenizers.make("<|endoftext|>")
     Path("words").mkdir()

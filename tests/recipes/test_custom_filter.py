@@ -115,7 +115,7 @@ def test_edit_of_a_filter_or_its_word_list_runs_the_filter_again():
     assert run(filter=FILTER) == ["A banner."]
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_edit_of_a_word_list_in_the_working_folder_runs_a_filter_of_another_folder_again():
     Path("code").mkdir()
     source = RULES.replace('"banned.txt"', "WORDS") + 'WORDS = "banned.txt"\n'
@@ -125,7 +125,7 @@ def test_edit_of_a_word_list_in_the_working_folder_runs_a_filter_of_another_fold
     assert run(filter="code/other_rules.py:judge") == ["An advert.", "A story."]
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_python_functions_run_in_other_processes_as_keyword_as_block_and_by_their_name_in_main(monkeypatch):
     def ban(word):
         return lambda document: word not in document.text

@@ -56,7 +56,7 @@ def list_gpu_gangs(name):
     return recipe, gangs
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_no_shipped_recipe_leaves_a_gpu_idle_on_any_shipped_site():
     assert {"llama-8b", "moe-30b", "smollm3-whole"} <= set(GPU_RECIPES)
     idle = []

@@ -263,7 +263,7 @@ def test_staged_folder_appears_only_if_it_was_completed(is_on_disk, run, tmp_pat
     assert working_folder.list_entries(root) == []
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_killed_task_leaves_its_logs_on_s3(s3_url, tmp_path, root):
     # The script kills its own task, right after the task has copied the line into its logs.
     (tmp_path / "train.py").write_text(f"""

@@ -291,6 +291,7 @@ def test_resume_launcher_uses_all_allocated_nodes(project: Project) -> None:
     assert "starting after step 2 " in logs
 
 
+@pytest.mark.slow
 def test_evaluate_launcher_splits_the_work_into_several_shards(project: Project) -> None:
     project.finish(submit_evaluation(project, f"--model {project.train_undisturbed(TWO_RANKS)}"))
     run = project.folder / "runs/evaluate"
@@ -298,6 +299,7 @@ def test_evaluate_launcher_splits_the_work_into_several_shards(project: Project)
     assert tokenmill.open_run(run).state == "complete"
 
 
+@pytest.mark.slow
 def test_fine_tune_launcher_trains_for_the_requested_steps(project: Project) -> None:
     row = {"prompt": BEGINNING, "completion": ENDING}
     (project.folder / "rows.jsonl").write_text(f"{json.dumps(row)}\n" * 8)
@@ -306,6 +308,7 @@ def test_fine_tune_launcher_trains_for_the_requested_steps(project: Project) -> 
     assert tokenmill.open_run(project.folder / "runs/fine-tune").metrics("sft")[-1]["step"] == 2
 
 
+@pytest.mark.slow
 def test_resume_launcher_extends_a_finished_training_run(project: Project) -> None:
     """This test comes last, since it extends the training run that the other tests read."""
     run = project.train_undisturbed(TWO_RANKS)

@@ -197,7 +197,7 @@ def test_vocab_size_larger_than_tokenizer_requires_pad_vocab(key, value):
     assert ("pad_vocab=true" in refusal.value.fix) == (key == "pad_vocab")
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_training_chain_reads_the_planned_epochs_and_exports_padded_model(chain):
     from transformers import AutoModelForCausalLM
 

@@ -171,6 +171,7 @@ def test_invalid_reasoning_gym_options_are_rejected(change, words):
         build(SUMS | change).mixture[0].check()
 
 
+@pytest.mark.slow
 def test_openenv_text_game_yields_turns_and_rewards_and_reports_server_errors(games, play):
     with games.serve_game("text", 1) as url:
         member = {"kind": "openenv", "url": url, "num_tasks": 8}
@@ -223,6 +224,7 @@ def test_policy_can_call_mcp_tools_of_openenv_server(games, play):
     assert (texts_of(episode)[-2:], episode.reward) == (["5", "It is 5."], 0.25)
 
 
+@pytest.mark.slow
 def test_verifiers_weighted_rewards_are_reported_as_separate_reward_terms(verifiers, play, list_rows):
     [episode] = play(ECHO, "two", number=1)
     assert episode.terms == {"echo-taskset": 2.5, "echo-taskset.repeated": 2.0, "echo-taskset.short": 0.5}

@@ -115,6 +115,7 @@ def test_tables_are_not_stored_in_a_nonempty_folder_that_is_not_a_run():
     assert not Path("objects").exists()
 
 
+@pytest.mark.slow
 def test_run_on_s3_stores_in_memory_table_and_reuses_its_job(s3_base):
     assert kept_texts(clean(ROWS, f"{s3_base}/run")) == ["a cat", "ein Bär"]
     clean(pd.DataFrame(ROWS), f"{s3_base}/run")

@@ -73,6 +73,7 @@ def spell(options):
 
 
 @pytest.mark.parametrize("prepare", [prepare_pretraining, prepare_tuning])
+@pytest.mark.slow
 def test_changing_lr_weight_decay_or_clipping_at_resume_matches_plain_torch_loop(
     prepare, tmp_path, monkeypatch
 ):

@@ -141,6 +141,7 @@ def test_dependency_options_are_rejected_when_the_command_cannot_wait_in_the_que
     assert not list_queue()
 
 
+@pytest.mark.slow
 def test_run_jobs_are_submitted_once_the_dependency_is_met_and_do_not_inherit_it(held, monkeypatch):
     # While the parent is held, only the dependency job, the gate and the outcome job are queued, once each.
     parent = slurm("sbatch --parsable --hold --wrap true")

@@ -237,7 +237,7 @@ def test_changed_resource_request_does_not_restart_a_running_shared_allocation(f
     assert read_marks(tmp_path, "?-0", "job") == [job_id] * 3
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_job_chain_in_shared_allocation_runs_detached_and_survives_a_killed_worker(cluster, tmp_path):
     second = make_job(tmp_path, "b", "z", count=2, awaits=["b-0", "b-1"])  # it needs the whole node
     recipe = make_recipe(make_job(tmp_path, "z", fault="dies_once"), second)  # not in alphabetical order

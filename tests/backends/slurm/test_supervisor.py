@@ -78,12 +78,14 @@ def test_a_spare_replaces_a_bad_node_without_a_new_submission(tmp_path, fault, n
     assert kinds(tmp_path) == events
 
 
+@pytest.mark.slow
 def test_queued_segments_avoid_a_node_that_was_excluded_meanwhile(tmp_path):
     run_gang(tmp_path, {"fault": "ecc"}, segments=2)
     assert [record["attempt"][9:] for record in attempts(tmp_path, "gang")] == ["s0r0"] * 2 + ["s1r0"] * 2
     assert len(last_hosts(tmp_path) - {faulty_node(tmp_path)}) == 2
 
 
+@pytest.mark.slow
 def test_error_that_recurs_on_another_node_fails_the_job_and_excludes_no_node(tmp_path):
     with pytest.raises(JobError, match="ZeroDivisionError: rank 1 divides by zero"):
         run_gang(tmp_path, {"fault": "bug", "is_everywhere": True}, spare_nodes=1)

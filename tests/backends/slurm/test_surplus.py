@@ -198,7 +198,7 @@ def test_job_that_finishes_during_submission_leaves_no_pending_tasks_or_dependen
     assert idle_run.list_dependencies("c") == [behind_b] * 2
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_pending_tasks_are_kept_while_slurm_refuses_to_release_the_dependent_job(
     fake_slurm, idle_run, caplog
 ):

@@ -85,6 +85,7 @@ def reported(folder: Path, text: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.slow
 def test_uncached_kernel_signature_is_compiled_once_in_a_child_process(tmp_path: Path) -> None:
     assert reported(tmp_path, STORY.format(argument=1)) == "20 1 1 0"
     assert reported(tmp_path, STORY.format(argument=2)) == "30 0 1 0"

@@ -99,7 +99,7 @@ def rows(tmp_path):
     return str(path)
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_evaluation_scores_stay_with_the_weights_when_a_run_is_renamed_or_retrained(runs, rows, tmp_path):
     served = tmp_path / "served"
     items = write_quiz(tmp_path / "exam.jsonl", 7)

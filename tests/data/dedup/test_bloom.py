@@ -485,6 +485,7 @@ def test_bloom_merge_answers_for_a_different_filter_of_equal_size_are_rejected(c
         chain.filter([whole(path)], EXACT, chain.fill([whole(path)], EXACT, sparse=True), answers=answers)
 
 
+@pytest.mark.slow
 def test_bloom_merge_reads_grouped_batches_in_fewer_reads_with_the_same_result(
     chain, files, whole, monkeypatch
 ):

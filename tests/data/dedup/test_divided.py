@@ -230,7 +230,7 @@ def test_repaired_clustering_job_ignores_a_step_record_published_by_a_late_attem
     assert [path.read_bytes() for path in table.parent.glob("00001*")] == [before]
 
 
-@pytest.mark.not_quick
+@pytest.mark.slow
 def test_sharded_clustering_works_on_s3_and_removes_its_scratch_files(
     tmp_path: Path, s3_base: str, shards: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
