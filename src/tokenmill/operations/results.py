@@ -385,7 +385,9 @@ def print_next(
             print(f"{label}: {job_url}/")
         return
     commands = _suggest_commands(report, run_dir, ports, is_chat=is_chat, is_tuned=bool(tuning_methods))
-    for command in commands[:1] if is_brief else commands:
+    if is_brief:
+        commands = commands[:1]
+    for command in commands:
         print(command)
 
 

@@ -105,7 +105,7 @@ class Workload:
     max_mb: float = math.inf
     """The limit of our largest process."""
     through: Literal["", "command", "script"] = ""
-    """How our side is called, if it does not follow --through."""
+    """The way in which our side is called, if it does not follow --through."""
 
 
 def within(share: float) -> Callable[[Any, Any], bool]:

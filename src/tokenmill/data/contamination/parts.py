@@ -142,7 +142,8 @@ def build_parts(items: Sequence[SearchedItem], *, max_items: int, allowed: Seque
 
     def measure_without(is_shared: Flags) -> Floats:
         """Return the size of each part without its shared words. Stock phrases may be half of any text."""
-        return np.minimum(table["size"], 2 * sum_by_part(sizes * ~is_shared))
+        own_sizes: Floats = np.minimum(table["size"], 2 * sum_by_part(sizes * ~is_shared))
+        return own_sizes
 
     # A part is still the same after edits if it is long without its instruction, and fills no template.
     num_operators = sum_by_part((kinds == word_kinds.OPERATOR).astype(np.float64))

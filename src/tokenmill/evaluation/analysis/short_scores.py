@@ -9,7 +9,7 @@ _STRING_METRICS = ("exact_match_strict", "exact_match_flexible")
 """Metrics that compare numbers as lm-eval's strings. The strict one needs the format ``#### 72``."""
 _WORD_F1 = "word_f1"
 _WARNING_BY_COUNT = {"num_truncated_answers": "were truncated", "num_unparsed_answers": "could not be parsed"}
-"""How the warning about each count goes on after "N of M answers" (see ``grading.diagnosis``)."""
+"""The words that follow "N of M answers" in the warning about each count (see ``grading.diagnosis``)."""
 
 
 def shorten_results(models: Models) -> Models:
