@@ -52,6 +52,22 @@ def test_map_command_keeps_other_results_and_retries_only_the_failed_item():
     assert sorted(Path("calls").read_text().split()) == list("abbbc")
 
 
+@pytest.mark.parametrize("padding", [180, 265])
+def test_map_command_error_has_no_part_of_a_typed_secret(monkeypatch, padding):
+    secret = "sesame  it's-made-up-0123456789"
+    monkeypatch.setenv("LAB_API_KEY", secret)
+    printed = run_map(f"false {'x' * padding} {{}} end", secret, code=1).stderr
+    assert "x '***' end" in printed
+    assert "sesame" not in printed + CliRunner().invoke(app, ["status", "run"]).output
+
+
+def test_map_command_error_has_no_part_of_a_secret_at_which_its_stderr_is_cut():
+    function = build_command(parse_command("echo open sesame now >&2; printf %1990s why >&2; false {}"), ())
+    with pytest.raises(ItemError) as raised:
+        function(["a"])
+    assert raised.value.traceback.split() == ["...", "why"]
+
+
 def test_map_command_stores_large_output_in_a_file_and_detects_damage():
     assert run_map("seq", "50000", "1").stdout.split() == [*map(str, range(1, 50001)), "1"]
     [path] = Path("run/stdout").glob("*/*")

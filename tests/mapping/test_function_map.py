@@ -479,6 +479,17 @@ def test_map_error_has_no_part_of_a_secret_at_which_its_message_is_cut(monkeypat
 
 
 @pytest.mark.not_quick
+def test_map_error_is_whole_and_hides_a_secret_with_white_space(monkeypatch):
+    monkeypatch.setenv("LAB_API_KEY", "open\tsesame  0123")
+
+    def fail(padding):
+        raise ValueError(f"{padding} {os.environ['LAB_API_KEY']}")
+
+    [error] = run_map(fail, ["x" * 400], return_exceptions=True)
+    assert error.what == f"ValueError: {'x' * 400} ***"
+
+
+@pytest.mark.not_quick
 def test_map_pickle_files_are_private():
     before = os.umask(0o002)
     try:

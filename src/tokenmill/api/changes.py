@@ -26,6 +26,7 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, TASKS_OPTION
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.reading import list_sibling_folders, read_run
+from tokenmill.run_folder.secrets.streams import clean_text
 
 _MAX_VALUE_CHARACTERS = 200
 _MAX_SHOWN = 3
@@ -149,7 +150,7 @@ def _has_only_more_steps(changes: Mapping[str, tuple[Any, Any]]) -> bool:
 
 def shorten(value: object) -> str:
     """Return a value as text, truncated to a length that suits a message."""
-    text = str(value)
+    text = clean_text(str(value))  # half of a secret would not be recognized and redacted
     return text if len(text) <= _MAX_VALUE_CHARACTERS else f"{text[:_MAX_VALUE_CHARACTERS]}…"
 
 

@@ -29,6 +29,7 @@ from tokenmill.api.objects.functions import name_function
 from tokenmill.api.options import output_of_function
 from tokenmill.api.running import DriverKeywords, build_placement
 from tokenmill.errors import ConfigError, ItemError, JobError, MapError
+from tokenmill.mapping.records import shorten_line
 from tokenmill.recipes.flags.typed import read_keyword_flags
 
 _WHERE = "tokenmill.map"
@@ -186,7 +187,7 @@ def _build_error(map_run: MapRun, results: list[Any], failures: list[ItemError])
     if len(failed) < len(failures):
         what += f", and {len(failures) - len(failed):,} did not finish"
     lines = [
-        f"item {failure.index} ({reprlib.repr(map_run.items[failure.index])}): {failure.what}"
+        f"item {failure.index} ({reprlib.repr(map_run.items[failure.index])}): {shorten_line(failure.what)}"
         for failure in failed[:_MAX_NAMED]
     ]
     error = MapError(

@@ -26,6 +26,7 @@ import pkgutil
 import re
 import socket
 import sys
+import textwrap
 import traceback
 import types
 import typing
@@ -321,7 +322,10 @@ def wrong_value(value: Any, expected: str, place: Place, fix: str = "") -> Confi
     """Make the error for a value of the wrong type."""
     key = place.path[-1] if place.path else "value"
     text = repr(value)
-    shown = text if len(text) <= 120 else f"{text[:117]}..."
+    # Cut between words, since half of a secret would not be recognized and redacted.
+    shown = (
+        text if len(text) <= 120 else textwrap.shorten(text, 120, placeholder=" ...", break_on_hyphens=False)
+    )
     got = f"{shown} ({type(value).__name__})"
     return ConfigError(f"wrong value for {key!r}", where=str(place), expected=expected, got=got, fix=fix)
 

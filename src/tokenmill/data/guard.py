@@ -174,7 +174,7 @@ class DocumentGuard:
             is_block_error = not feed.has_failed and self._is_from_document(error)
             if feed.work is None or not is_block_error or not self._search.may_blame(self._block, "raised"):
                 raise
-            raise SearchStep([_describe_error(feed.work, error)]) from error
+            raise SearchStep([_describe_error(feed.work, error, self._task)]) from error
         finally:
             feed.pause()
         if feed.step is not None:
@@ -243,7 +243,7 @@ class DocumentGuard:
         except BaseException as error:
             if not self._is_from_document(error):
                 raise
-            return [replace(_describe_error(work, error), key=original_description.key)]
+            return [replace(_describe_error(work, error, self._task), key=original_description.key)]
         finally:
             self._watch.set_work(None)
         return []
@@ -270,7 +270,7 @@ class DocumentGuard:
         if not self._may_be_removed(document):
             self._watch.first_errors.setdefault(self._block, error)
         is_among_first = self._watch.num_raised[self._block] <= _MAX_TRACEBACKS
-        self._record(document, _describe_error(work, error), error if is_among_first else None)
+        self._record(document, _describe_error(work, error, self._task), error if is_among_first else None)
 
     def _record(self, document: Document, fault: DocumentFault, error: BaseException | None = None) -> None:
         """Log and count a skipped document, and keep it as an example for the report."""
@@ -387,9 +387,9 @@ def _http_status(error: BaseException) -> object:
     return getattr(error, "status", None) or getattr(response, "status_code", None)
 
 
-def _describe_error(work: Work, error: BaseException) -> DocumentFault:
+def _describe_error(work: Work, error: BaseException, task: Task) -> DocumentFault:
     cause = error.__cause__ if isinstance(error, TokenmillError) and error.__cause__ else error
-    detail = shorten(f"{type(cause).__name__}: {cause}".removesuffix(": "))
+    detail = shorten(task.redact(f"{type(cause).__name__}: {cause}".removesuffix(": ")))
     lines = [f"{frame.f_code.co_name}:{line}" for frame, line in traceback.walk_tb(cause.__traceback__)]
     origin = " ".join([type(cause).__name__, *lines[-1:]])
     return replace(describe_work(work), kind="raised", detail=detail, origin=origin)

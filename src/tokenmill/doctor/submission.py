@@ -7,6 +7,7 @@ controllers run on the host and a container has no sbatch.
 
 from tokenmill import storage
 from tokenmill.doctor.findings import Finding
+from tokenmill.run_folder.secrets.streams import clean_text
 
 _MAX_SHOWN = 400
 """Number of characters shown from the end of sbatch's output. Some clusters print a long banner first."""
@@ -16,7 +17,8 @@ def judge_trial(path: str) -> list[Finding]:
     """Return a warning if the trial submission was refused, that is, if the file ``path`` exists."""
     if not storage.exists(path):
         return []
-    answer = " ".join(storage.read_bytes(path).decode(errors="replace").split())[-_MAX_SHOWN:]
+    output = clean_text(storage.read_bytes(path).decode(errors="replace"))
+    answer = " ".join(output.split())[-_MAX_SHOWN:]
     text = (
         "sbatch refused a controller job from a compute node, so a detached run would stop at its "
         f"time limit: {answer}"

@@ -31,7 +31,6 @@ WORD_MARK = re.compile(r"\{(TOKENMILL_WORD_\d+)\}")
 """Matches the marker that takes the place of a placeholder in ``ShellCommand.other_words``."""
 _MAX_INLINE_BYTES = 1 << 15  # more stdout goes to a file, since a whole batch's results are held in memory
 _TAIL_BYTES = 2000  # of stderr and stdout that the error of a failed command quotes
-_MAX_SHOWN_CHARACTERS = 200
 _SIGNAL_SECONDS = 0.2  # pause after a command has died of a signal
 
 
@@ -111,7 +110,8 @@ class ShellCommand:
             died_of_signal = exit_code < 0 or exit_code > 128
             if died_of_signal:  # wait briefly, since SLURM may be about to signal the worker too
                 time.sleep(_SIGNAL_SECONDS)
-            shown = self.template.show(item)[:_MAX_SHOWN_CHARACTERS].encode(errors="backslashreplace")
+            # The command stays whole, since half of a secret would not be recognized and redacted.
+            shown = self.template.show(item).encode(errors="backslashreplace")
             raise ItemError(f"{describe_exit(exit_code)} from {shown.decode()}", got=capture.describe())
 
         sha256 = capture.file.sha256 if capture.file else ""
@@ -204,9 +204,11 @@ class _Capture(contextlib.ExitStack):
     def describe(self) -> str:
         """Return the end of a failed command's stderr, followed by its stdout or the file that holds it."""
         tail = self.stderr
-        # Drop the first word, which may be cut. Half of a secret would not be recognized and redacted.
+        # Drop the first line, which may be cut. Half of a secret would not be recognized and redacted.
+        # If there is no other line, drop only its first word.
         if len(tail) > _TAIL_BYTES:
-            tail = b"... " + b"".join(tail.split(None, 1)[1:])
+            separator = b"\n" if b"\n" in tail.rstrip() else None
+            tail = b"... " + b"".join(tail.split(separator, 1)[1:])
         if len(self.stdout) > _TAIL_BYTES:
             with self:  # closes the file again
                 self._spill()

@@ -21,7 +21,7 @@ from tokenmill.executors.launch import is_queued
 from tokenmill.mapping.batches import MapConfig, read_function, read_indices, read_part
 from tokenmill.mapping.outcomes import list_saved, load_outcomes, pack_outcomes, save_outcomes, select_recent
 from tokenmill.mapping.process import FunctionProcess
-from tokenmill.mapping.records import ItemRecord, RecordKind, describe_cause, failure_record
+from tokenmill.mapping.records import ItemRecord, RecordKind, describe_cause, failure_record, shorten_line
 from tokenmill.mapping.signals import describe_exit
 from tokenmill.mapping.stopping import MAX_RESTARTS, StopRelay
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
@@ -32,7 +32,6 @@ SAVE_SECONDS = 30.0  # interval at which the outcomes so far are saved
 KILL_WAIT_SECONDS = 60.0
 """Time to wait for the scheduler's SIGKILL: twice SLURM's default delay after SIGTERM."""
 _MAX_NAMED = 5
-_MAX_MESSAGE_CHARACTERS = 300
 _KILLED_FROM_OUTSIDE = (-signal.SIGKILL, -signal.SIGTERM)
 """Exit codes of a child that something else has killed."""
 _idle: dict[int, tuple[str, FunctionProcess]] = {}
@@ -182,7 +181,8 @@ class _Batch:
         return True
 
     def _describe_failure(self, failure: ItemRecord) -> str:
-        return f"item {self._indices[failure.position]}: {json.loads(failure.data)[0]}"
+        message = shorten_line(json.loads(failure.data)[0])
+        return f"item {self._indices[failure.position]}: {message}"
 
     def save(self) -> None:
         """Write the outcomes that are not yet saved to a new file, for later attempts."""
@@ -308,10 +308,9 @@ class _Batch:
             self._unsaved.append(failure)
 
     def _read_failure(self, record: ItemRecord) -> tuple[str, str]:
-        """Return a failure's shortened message and its traceback, without secrets."""
-        # Redact before cutting, because half of a secret would not be recognized.
+        """Return a failure's message and its traceback, without secrets."""
         message, traceback = map(self._task.redact, json.loads(record.data))
-        return message[:_MAX_MESSAGE_CHARACTERS], traceback
+        return message, traceback
 
     def _handle_death(self, exit_code: int, output: str, *, is_loaded: bool) -> None:
         """Handle the death of the child: give the current item a second try, or record its failure."""
@@ -333,7 +332,7 @@ class _Batch:
     def _load_error(self, message: str, traceback: str) -> JobError:
         self._task.log.error("%s", traceback or message)
         return JobError(
-            f"the task cannot load the function or its items: {message}",
+            f"the task cannot load the function or its items: {shorten_line(message)}",
             where=self._config.pickled,
             fix="the modules that the function and its items use must be installed on the nodes, "
             "or be on the caller's sys.path",

@@ -9,6 +9,7 @@ import enum
 import io
 import json
 import pickle
+import re
 import struct
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -20,7 +21,9 @@ _PROTOCOL = 5
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 STDOUT_LABEL = "the command's stdout: "
 """In the details of a failed command, this text stands between its standard error and its output."""
+_MAX_MESSAGE_CHARACTERS = 300
 _MAX_CAUSE_CHARACTERS = 200
+_LAST_WORD = re.compile(r" \S{0,100}$")
 
 
 class RecordKind(enum.IntEnum):
@@ -65,8 +68,21 @@ def describe_cause(failure: ItemRecord) -> str:
     message, details = json.loads(failure.data)
     # If the output is blank, the label ends the details and has lost its space.
     lines = details.partition(STDOUT_LABEL.rstrip())[0].strip().splitlines()
-    cause = " ".join(lines[-1].split())[:_MAX_CAUSE_CHARACTERS] if lines else ""
-    return "" if cause in message else cause
+    cause = " ".join(lines[-1].split()) if lines else ""
+    return "" if cause in message else shorten_line(cause, _MAX_CAUSE_CHARACTERS)
+
+
+def shorten_line(line: str, max_characters: int = _MAX_MESSAGE_CHARACTERS) -> str:
+    """Cut a redacted line, between two words unless the last word is very long.
+
+    A word may be a secret that only the submitting machine knows, which could not redact half of it.
+
+    >>> shorten_line("login with hunter2-hunter2 failed", 20)
+    'login with …'
+    """
+    if len(line) <= max_characters:
+        return line
+    return _LAST_WORD.sub("", line[:max_characters]) + " …"
 
 
 def take_records(buffer: bytearray) -> list[ItemRecord]:

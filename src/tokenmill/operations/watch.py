@@ -31,6 +31,7 @@ from tokenmill.run_folder.leases import Observer
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_replaced_folders, read_run
 from tokenmill.run_folder.reporting.telemetry import Counters
+from tokenmill.run_folder.secrets.streams import clean_text
 
 _WINDOW_SECONDS = 60.0
 """Length of the window over which the rate of shards is measured."""
@@ -375,7 +376,7 @@ def last_line(url: str) -> str:
     """Return the last non-empty line of a log, shortened. Returns an empty string if there is none."""
     lines = read_log(url, -_LOG_TAIL_BYTES, _LOG_TAIL_BYTES).decode(errors="replace").split("\n")
     nonempty = [line.strip() for line in lines if line.strip()]
-    return _LOG_PREFIX.sub(r"\1 ", nonempty[-1])[:_MAX_LINE_CHARS] if nonempty else ""
+    return _LOG_PREFIX.sub(r"\1 ", clean_text(nonempty[-1]))[:_MAX_LINE_CHARS] if nonempty else ""
 
 
 def _estimate_from_running_shard(

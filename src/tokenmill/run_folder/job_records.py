@@ -60,6 +60,7 @@ from tokenmill.run_folder.jobs.sources import Source, recorded_source
 from tokenmill.run_folder.quota.attempts import AttemptFiles
 from tokenmill.run_folder.quota.folding import folded_heartbeats
 from tokenmill.run_folder.secrets import Redactor
+from tokenmill.run_folder.secrets.streams import clean_text
 from tokenmill.storage.names import JOB_YAML
 
 FORMAT = 2
@@ -233,7 +234,7 @@ class JobRecords:
             storage.write_atomic(self.at("forgiven.json"), storage.dump_json({"launches": len(order)}))
 
     def output_tail(self, launch: str = "") -> str:
-        """Return the last 400 bytes that a task of a launch printed, as one line.
+        """Return the last 400 characters that a task of a launch printed, as one line without secrets.
 
         The text comes from the last ``.out`` file that is not blank. Returns an empty string if there is
         none.
@@ -242,7 +243,9 @@ class JobRecords:
         names = [name for name in storage.list_names(folder) if name.endswith(".out")]
         texts = (storage.read_bytes(storage.join(folder, name)) for name in reversed(names))
         output = next((text for text in texts if text.strip()), b"")
-        return " ".join(output[-400:].decode(errors="replace").split())
+        # Redact more than is shown, since half of a secret would not be recognized.
+        line = " ".join(output[-65_536:].decode(errors="replace").split())
+        return clean_text(self.redactor.text(line))[-400:]
 
     # Heartbeats
 

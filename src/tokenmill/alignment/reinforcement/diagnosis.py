@@ -23,6 +23,7 @@ from tokenmill.alignment.reinforcement.reward_samples import RewardSample, Score
 from tokenmill.errors import StorageError, TrainingError
 from tokenmill.operations.curves.episode_files import write_episodes
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.secrets.streams import clean_text
 from tokenmill.tokens.tokenizer import Tokenizer
 
 MAX_FAILING_STEPS = 5
@@ -152,7 +153,7 @@ def describe_errors(batches: Sequence[ScoredBatch]) -> dict[str, Any]:
     counts = Counter[str]()
     messages: dict[str, str] = {}
     for error in errors:
-        message = _shorten(error, _MAX_ERROR_CHARACTERS)
+        message = _shorten(clean_text(error), _MAX_ERROR_CHARACTERS)
         kind = message.partition("(")[0]  # "search raised KeyError('a')" -> "search raised KeyError"
         counts[kind] += 1
         messages.setdefault(kind, message)
@@ -202,7 +203,7 @@ def _describe_outcome(sample: RewardSample, reward: float, terms: Mapping[str, f
         words.append("cut off")
     failure = sample.episode.failure if sample.episode else None
     if failure:
-        words.append(_shorten(f"{failure['what']}: {failure['got']}", _MAX_ERROR_CHARACTERS))
+        words.append(_shorten(clean_text(f"{failure['what']}: {failure['got']}"), _MAX_ERROR_CHARACTERS))
     return ", ".join(words)
 
 

@@ -147,6 +147,11 @@ def _forms(value: str) -> set[str]:
     # The slices drop the quotes that JSON and repr put around a string.
     forms = {value, json.dumps(value)[1:-1], repr(value)[1:-1], html.escape(value)}
     forms |= {quote(data), quote(data, safe=""), base64.b64encode(data).decode().rstrip("=")}
+    forms.add(value.replace("'", "'\"'\"'"))  # as ``shlex.quote`` writes it in a command
+    # Many messages are put on one line before they reach a redactor.
+    one_line = " ".join(value.split())
+    if len(one_line) >= _MIN_FILE_CHARS:
+        forms.add(one_line)
     forms |= {line.strip() for line in value.splitlines() if len(line.strip()) >= _MIN_LINE_CHARS}
     return forms
 

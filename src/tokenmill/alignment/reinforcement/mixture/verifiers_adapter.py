@@ -33,6 +33,7 @@ from tokenmill.config.values import check_range, plain
 from tokenmill.errors import ConfigError, TokenmillError, TrainingError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_TASKS, lower_limit
+from tokenmill.run_folder.secrets.streams import clean_text
 
 _ENDLESS_TASKS = 2000
 """Number of tasks taken from an unbounded taskset if ``num_tasks`` is 0."""
@@ -298,7 +299,7 @@ def _read_rewards(episode: Any, role: str) -> dict[str, float]:
         if not errors:
             raise TrainingError("the episode has failed, and verifiers reports no cause")
         # The cause is at the end of a harness's output.
-        raise TrainingError(f"{errors[-1].type}: {errors[-1].message[-800:]}")
+        raise TrainingError(f"{errors[-1].type}: {clean_text(errors[-1].message)[-800:]}")
     traces = episode.by_agent.get(role, [])
     terms: dict[str, float] = {}
     for trace in traces:
