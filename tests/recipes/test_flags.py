@@ -490,6 +490,15 @@ def test_batch_recipe_reads_prompt_column_when_rows_have_no_text_column(other, r
     assert use_prompt_column(draft).jobs["answer"]["config"]["reader"] == {"id_key": "name", **(reader or {})}
 
 
+@pytest.mark.parametrize("data", ["rows/q.csv", "rows", "rows/*.csv", "sample://maths"])
+def test_batch_recipe_needs_no_text_column_when_the_prompt_names_its_columns(data, project):
+    (project / "rows").mkdir()
+    (project / "rows/q.csv").write_text("question,topic\nWhy?,physics\n")
+    overrides = [f"inputs.documents={data}", "jobs.answer.config.prompt='{question}'"]
+    draft = read_draft(read_values("batch"), overrides, need_inputs=True)
+    assert use_prompt_column(draft).jobs["answer"]["config"]["reader"] == {"text_key": "question"}
+
+
 def read_identities(folder):
     return [job["identity"] for job in json.loads((folder / "run.json").read_text())["jobs"]]
 

@@ -5,11 +5,12 @@ differently. ``recipes.stages`` runs these passes, which may read the first row 
 ``tokenmill generate`` uses the same functions.
 """
 
+import contextlib
 import functools
 import logging
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -18,10 +19,14 @@ from tokenmill.recipes.draft import RecipeDraft, paths_of, read_mapping
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.listing import samples
+from tokenmill.run_folder.listing.locations import is_local_input, list_input
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import find_original
 
 _PROMPT_COLUMNS = ("prompt", "question")
 _CONVERSATION_COLUMNS = ("messages", "conversations", "conversation")
+_MAX_CHECKED_FILES = 20
 _log = logging.getLogger(__name__)
 
 
@@ -53,9 +58,10 @@ def use_prompt_column(draft: RecipeDraft) -> RecipeDraft:
                 "job %s reads the column %s, which the model was trained on", name, trained["prompt"]
             )
         else:
-            column = find_usual(paths[0], candidates, sheet, encoding) if candidates else ""
+            files = _list_local_files(paths) if draft.is_built_in_for(name, "batch_generation") else paths
+            column = find_usual(files[0], candidates, sheet, encoding) if candidates else ""
             if not column or any(
-                find_usual(path, candidates, sheet, encoding) != column for path in paths[1:]
+                find_usual(path, candidates, sheet, encoding) != column for path in files[1:]
             ):
                 continue
             _log.warning("job %s reads the column %s, since its rows have no text column", name, column)
@@ -104,6 +110,19 @@ def keep_prepared_questions(recipe: Recipe, run_url: str) -> Recipe:
 
 def _reads_questions(options: Mapping[str, Any]) -> bool:
     return options.get("kind") == "prompts" and read_mapping(options, "columns").get("prompt") == "question"
+
+
+def _list_local_files(paths: Sequence[str]) -> list[str]:
+    """Replace each local folder, glob or sample among input paths by its first files."""
+    files = []
+    for path in paths:
+        listed = []
+        # An option of the path, such as #text=, may name the column.
+        if (is_local_input(path) or path.startswith(samples.SCHEME)) and split_options(path)[0] == path:
+            with contextlib.suppress(OSError, TokenmillError):  # the check of the inputs reports these
+                listed = [file.url for file in list_input(path)[:_MAX_CHECKED_FILES]]
+        files += listed or [path]
+    return files
 
 
 def _list_candidates(draft: RecipeDraft, job: str, options: Mapping[str, Any]) -> tuple[str, ...]:
