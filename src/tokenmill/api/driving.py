@@ -248,7 +248,7 @@ def load_run(
     recipe: str,
     run_dir: str,
     overrides: Sequence[str],
-    manner: RunMode,
+    mode: RunMode,
     output: Output,
     *,
     is_filled: bool = False,
@@ -260,15 +260,15 @@ def load_run(
     gives a budget its hardware.
     """
     placement = placement or PlacementOptions()
-    full_overrides = with_budget_hardware(recipe, overrides, placement, manner.hardware, run_dir)
+    full_overrides = with_budget_hardware(recipe, overrides, placement, mode.hardware, run_dir)
     size_overrides = (
         _keep_finished_sizes(recipe, run_dir, full_overrides) if is_filled and is_run(run_dir) else ()
     )
     command = describe_command(recipe, [*full_overrides, *size_overrides])
-    if not manner.keep_old_inputs:
+    if not mode.keep_old_inputs:
         refuse_outdated_checkpoints(parse_overrides(command.overrides), run_dir)
-    loaded = load_for_run(recipe, command.overrides, run_dir, may_omit_robots=manner.keep_old_inputs)
-    loaded = releasing(loaded) if manner.release else loaded
+    loaded = load_for_run(recipe, command.overrides, run_dir, may_omit_robots=mode.keep_old_inputs)
+    loaded = releasing(loaded) if mode.release else loaded
     is_launcher = bool(placement.batch_script or placement.requeue)
     for line in describe_conflicts(recipe, full_overrides, is_launcher=is_launcher):
         print(f"warning: {line}", file=sys.stderr)
@@ -296,7 +296,7 @@ def _keep_finished_sizes(recipe: str, run_dir: str, overrides: Sequence[str]) ->
 
 
 def start_run(
-    run: RecipeRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
+    run: RecipeRun, mode: RunMode, placement: PlacementOptions, notify_options: NotifyOptions, output: Output
 ) -> RunPlan | None:
     """Check a loaded recipe against its inputs and its executor, then drive it or show its plan.
 
@@ -304,13 +304,13 @@ def start_run(
     """
     if not _follows_training(run.recipe):
         _refuse_replacing_follower(run.run_dir)
-        return _start_run(run, manner, placement, telling, output)
+        return _start_run(run, mode, placement, notify_options, output)
     from tokenmill.api.following import RunFollower  # deferred: it imports the evaluation
 
-    with RunFollower(run.run_dir).starting(run.recipe, is_dry_run=manner.dry_run) as first_round:
+    with RunFollower(run.run_dir).starting(run.recipe, is_dry_run=mode.dry_run) as first_round:
         # The jobs change in every round, so the changes are not printed.
         run = replace(run, recipe=first_round, shows_changes=False)
-        return _start_run(run, manner, placement, telling, output)
+        return _start_run(run, mode, placement, notify_options, output)
 
 
 def _follows_training(recipe: Recipe) -> bool:
@@ -332,42 +332,42 @@ def _refuse_replacing_follower(run_dir: str) -> None:
 
 
 def _start_run(
-    run: RecipeRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
+    run: RecipeRun, mode: RunMode, placement: PlacementOptions, notify_options: NotifyOptions, output: Output
 ) -> RunPlan | None:
     # Compare the recipe with the state of the run folder, and say what has changed.
-    run = _follow_changes(run, manner, placement)
+    run = _follow_changes(run, mode, placement)
     run_dir = run.run_dir
     # A requeued batch script runs all its commands again, including those that it had finished.
     if _is_superseded(run, placement):
         return None
     changes = _print_changes(run)
-    executor = _make_checked_executor(run, manner, placement)
-    detach = manner.detach or manner.controller != "process"
+    executor = _make_checked_executor(run, mode, placement)
+    detach = mode.detach or mode.controller != "process"
     if detach:
-        refuse_unsaved_targets(telling)
+        refuse_unsaved_targets(notify_options)
     # Fit the recipe to the hardware and the free cores. A dry run ends after this step.
     loaded = run.recipe
     estimates: dict[str, JobEstimate] = {}
     if run.is_recorded:
         loaded = refresh_site_hardware(loaded, placement)
-        if manner.dry_run:
-            loaded = with_run_hardware(loaded, manner.hardware, run_dir)
+        if mode.dry_run:
+            loaded = with_run_hardware(loaded, mode.hardware, run_dir)
     else:
         loaded = with_placed_hardware(loaded, placement)
-        loaded, estimates = fit_recipe(loaded, run.file, run_dir, manner.hardware, run.overrides)
+        loaded, estimates = fit_recipe(loaded, run.file, run_dir, mode.hardware, run.overrides)
     loaded = _with_cpu_threads(loaded, run, executor, placement)
     if run.file or run.is_recorded:  # evaluate has no file, and names the weights itself
         print_commits(loaded, run_dir, output)
     warn_of_fabric_settings(loaded, run_dir, executor)
     warn_of_paused_evaluations(loaded, run_dir)
     admission_options = replace(
-        manner.build_admission_options(placement),
-        is_smoke_test=manner.smoke_test or run.is_smoke_test,
+        mode.build_admission_options(placement),
+        is_smoke_test=mode.smoke_test or run.is_smoke_test,
         retry_failed=run.retry_failed,
     )
-    if manner.dry_run:
+    if mode.dry_run:
         return _show_dry_run(
-            replace(run, recipe=loaded), manner, executor, telling, output, admission_options
+            replace(run, recipe=loaded), mode, executor, notify_options, output, admission_options
         )
     # Make the remaining checks and download what is needed, before any task starts.
     confirm_run(run_dir)
@@ -380,39 +380,39 @@ def _start_run(
     if policy and detach and nodes_can_submit(executor):
         policy.keeps_slot = True  # for the controller that continues the run
     loaded = prepare_run(loaded, run_dir, executor, is_recorded=run.is_recorded)
-    if manner.detach and manner.controller == "process":
-        warn_if_detached(telling, executor)
+    if mode.detach and mode.controller == "process":
+        warn_if_detached(notify_options, executor)
     driver_arguments = DriverArguments(
         recipe=with_secrets(loaded, executor),
         executor=executor,
         detach=detach,
         retry_failed=run.retry_failed,
         shows_results=run.shows_results,
-        details=manner.details,
+        details=mode.details,
         command=run.command,
         output_request=run.output_request,
         scope=replace(
-            run.scope, may_restart=manner.use_new_inputs, keeps_cancellations=is_first_after_requeue(run_dir)
+            run.scope, may_restart=mode.use_new_inputs, keeps_cancellations=is_first_after_requeue(run_dir)
         ),
         on_start=lambda: record_start(run_dir, run.start, is_detached=detach),
     )
     if not run.is_recorded:
-        later_estimates = estimate_later_pretrainings(loaded, manner.hardware, run_dir)
+        later_estimates = estimate_later_pretrainings(loaded, mode.hardware, run_dir)
         driver_arguments = replace(
             driver_arguments, planned_seconds=estimate_seconds(loaded, estimates | later_estimates, executor)
         )
     with _repeating_last_change(changes), _repeating_kept_work(run):
-        drive_run(driver_arguments, run_dir, placement, telling, output)
+        drive_run(driver_arguments, run_dir, placement, notify_options, output)
     print_stops(loaded, run_dir)
     if detach:
         kept_jobs = run.scope.kept_jobs
         leave_run(
             run_dir,
-            manner.controller,
+            mode.controller,
             executor,
             exceeds_limits=check.exceeds_limits,
             kept=kept_jobs,
-            offers_outcome_job=manner.offers_outcome_job,
+            offers_outcome_job=mode.offers_outcome_job,
         )
     return None
 
@@ -651,12 +651,16 @@ class DriverArguments:
 
 
 def drive_run(
-    work: DriverArguments, run_dir: str, placement: PlacementOptions, telling: NotifyOptions, output: Output
+    work: DriverArguments,
+    run_dir: str,
+    placement: PlacementOptions,
+    notify_options: NotifyOptions,
+    output: Output,
 ) -> None:
     """Drive a run while showing progress on stderr. The report is written even if a job fails."""
     confirm_run(run_dir)
     # Keep the recipe's secrets and the webhook addresses out of everything that is printed or sent.
-    targets = [*(telling.notify or ()), *site_of(work.executor).notify]
+    targets = [*(notify_options.notify or ()), *site_of(work.executor).notify]
     work = replace(
         work, recipe=replace(work.recipe, webhooks=describe_webhooks(targets, environment.variables()))
     )
@@ -665,7 +669,7 @@ def drive_run(
     work = replace(work, command=work.command or read_moved_command(run_dir))
     redactor = task_process.redactor() | declared_secrets
     try:
-        with Notifier(run_dir, telling, work.executor, redactor) as notifier:
+        with Notifier(run_dir, notify_options, work.executor, redactor) as notifier:
             drive = _drive_rounds if _follows_training(work.recipe) else _drive_and_report
             drive(work, run_dir, placement, notifier, output)
     except KeyboardInterrupt as interrupt:

@@ -50,7 +50,7 @@ def score_models(
     benchmarks: BenchmarkOptions,
     options: EvaluationRunOptions,
     placement: PlacementOptions,
-    telling: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
     write_scores: Callable[[Evaluation], None] | None = None,
 ) -> Evaluation:
@@ -91,7 +91,7 @@ def score_models(
         retry_failed=True,
         shows_results=False,
     )
-    start_run(run, RunMode.from_options(options), placement, telling, output)
+    start_run(run, RunMode.from_options(options), placement, notify_options, output)
     evaluation = Evaluation(run_dir=run_dir)
     if not options.dry_run:
         origins = {name: model.origin for name, model in models.items()}

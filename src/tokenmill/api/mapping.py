@@ -292,7 +292,7 @@ def _check_flag(flag: TypedFlag, own: Sequence[str]) -> None:
 
 
 def start_map(
-    work: MapRun, manner: RunMode, placement: PlacementOptions, telling: NotifyOptions, output: Output
+    work: MapRun, mode: RunMode, placement: PlacementOptions, notify_options: NotifyOptions, output: Output
 ) -> None:
     """Run the items that are neither finished nor running, and wait for all. A dry run shows the plan.
 
@@ -302,11 +302,11 @@ def start_map(
     run_url = storage.absolute(work.run_dir)
     executor = make_executor(placement, only_look=True)  # a wrong option must leave no folder behind
     check = None
-    if not manner.dry_run:
+    if not mode.dry_run:
         recipe = recipe_of_values(_parse_recipe(work.config), work.overrides)
         refuse_foreign(recipe, run_url)
         if not is_run(run_url):  # check now, since the items are stored before ``start_run`` is called
-            admission_options = manner.build_admission_options(placement)
+            admission_options = mode.build_admission_options(placement)
             real_executor = make_executor(placement, run_url)
             check = check_run(recipe, run_url, real_executor, admission_options, is_dry_run=False)
             check.raise_refusals()
@@ -315,9 +315,9 @@ def start_map(
     _note_unused_nodes(placement)
     _warn_of_running_version(work, executor)
     while True:
-        run = prepare_call(work, executor, output, may_write=not manner.dry_run)
+        run = prepare_call(work, executor, output, may_write=not mode.dry_run)
         try:
-            start_run(replace(run, check=check), manner, placement, telling, output)
+            start_run(replace(run, check=check), mode, placement, notify_options, output)
         except OutdatedPlanError:  # another call may have started the same items, so assign them again
             check = None
             continue

@@ -78,44 +78,46 @@ def _absolute(target: str) -> str:
     return f"file:{storage.absolute(path)}" if kind == "file" else target
 
 
-def save_notify_options(run_dir: str, telling: NotifyOptions) -> None:
+def save_notify_options(run_dir: str, notify_options: NotifyOptions) -> None:
     """Save the options for ``resume``, except webhook URLs, which are secrets."""
     saved_targets = [
-        _absolute(target) for target in telling.notify or () if not target.startswith(_URL_SCHEMES)
+        _absolute(target) for target in notify_options.notify or () if not target.startswith(_URL_SCHEMES)
     ]
-    path = storage.absolute(telling.prometheus) if telling.prometheus else ""
-    value = asdict(replace(telling, prometheus=path, notify=saved_targets))
+    path = storage.absolute(notify_options.prometheus) if notify_options.prometheus else ""
+    value = asdict(replace(notify_options, prometheus=path, notify=saved_targets))
     storage.write_atomic(_url(run_dir), storage.dump_json(value))
 
 
-def load_notify_options(run_dir: str, telling: NotifyOptions) -> NotifyOptions:
-    """Return the run's saved notification options, overridden by those in ``telling``."""
+def load_notify_options(run_dir: str, notify_options: NotifyOptions) -> NotifyOptions:
+    """Return the run's saved notification options, overridden by those in ``notify_options``."""
     if not storage.exists(_url(run_dir)):
-        return telling
+        return notify_options
     saved = build(NotifyOptions, storage.read_json(_url(run_dir)), _url(run_dir))
     return NotifyOptions(
-        prometheus=telling.prometheus or saved.prometheus, notify=telling.notify or saved.notify
+        prometheus=notify_options.prometheus or saved.prometheus, notify=notify_options.notify or saved.notify
     )
 
 
-def warn_if_detached(telling: NotifyOptions, executor: Executor) -> None:
+def warn_if_detached(notify_options: NotifyOptions, executor: Executor) -> None:
     """Warn about the limits of ``--prometheus`` and ``--notify`` in a detached run."""
-    if telling.prometheus:
+    if notify_options.prometheus:
         _warn(
             "with --detach, no driver keeps the --prometheus file up to date; use --controller job, or let "
             "cron run `tokenmill status RUN --prometheus FILE`"
         )
     site = site_of(executor)
-    if (telling.notify or site.notify) and site.nodes_can_submit:  # otherwise no job sends notifications
+    if (
+        notify_options.notify or site.notify
+    ) and site.nodes_can_submit:  # otherwise no job sends notifications
         _warn(
             "with --detach, notifications are sent from compute nodes; if these cannot reach the targets, "
             "let cron run `tokenmill alerts RUN --send --quiet` on a login host"
         )
 
 
-def refuse_unsaved_targets(telling: NotifyOptions) -> None:
+def refuse_unsaved_targets(notify_options: NotifyOptions) -> None:
     """Refuse a webhook that is given as a URL to a detached run, whose drivers would never know it."""
-    if any(target.startswith(_URL_SCHEMES) for target in telling.notify or ()):
+    if any(target.startswith(_URL_SCHEMES) for target in notify_options.notify or ()):
         raise ConfigError(
             "a webhook's URL is a secret and is not saved, so a detached run cannot notify it",
             where="--notify",
@@ -191,13 +193,15 @@ def _check_webhook_files(targets: Sequence[str], saved: Sequence[str], warn: Cal
             warn(line)
 
 
-def check_targets(run_dir: str, telling: NotifyOptions, executor: Executor, redactor: Redactor) -> None:
+def check_targets(
+    run_dir: str, notify_options: NotifyOptions, executor: Executor, redactor: Redactor
+) -> None:
     """Check the notification targets as the driver would, without sending anything.
 
     Raises:
         ConfigError: a target that is new to the run is invalid.
     """
-    _open_run_channels(run_dir, telling, executor, Warnings(redactor))
+    _open_run_channels(run_dir, notify_options, executor, Warnings(redactor))
 
 
 def _open_outboxes(
@@ -247,12 +251,14 @@ class Notifier:
         ConfigError: a target that is new to the run is invalid.
     """
 
-    def __init__(self, run_dir: str, telling: NotifyOptions, executor: Executor, redactor: Redactor) -> None:
+    def __init__(
+        self, run_dir: str, notify_options: NotifyOptions, executor: Executor, redactor: Redactor
+    ) -> None:
         self._run_url = storage.absolute(run_dir)
-        self.options = telling
+        self.options = notify_options
         self.redactor = redactor
         self._warn = Warnings(redactor)
-        self._channels = _open_run_channels(run_dir, telling, executor, self._warn)
+        self._channels = _open_run_channels(run_dir, notify_options, executor, self._warn)
         outboxes = _open_outboxes(self._run_url, self._channels, redactor, self._warn)
         self._relay = Relay(self._run_url, outboxes, self._warn, self._print_event)
         self._run: dict[str, Any] = {}

@@ -48,7 +48,7 @@ class CommandTest:
     """
 
     placement: PlacementOptions
-    notifying: NotifyOptions
+    notify_options: NotifyOptions
     """Only checked, since a test sends nothing."""
     output: Output
     seconds: int | None
@@ -93,7 +93,7 @@ class CommandTest:
         """Make a dry run of the real command, and return a report with its result and that of ``check``."""
         no_output = output_of_function(quiet=True)
         run = replace(run, is_smoke_test=True)
-        plan = start_run(run, RunMode(dry_run=True), self.placement, self.notifying, no_output)
+        plan = start_run(run, RunMode(dry_run=True), self.placement, self.notify_options, no_output)
         assert plan is not None
         report = begin_report(plan.summary)
         report.warnings += dict.fromkeys(check.warnings)

@@ -102,14 +102,14 @@ def load_script(
 
 
 def start_script(
-    run: RecipeRun, manner: RunMode, placement: PlacementOptions, notifying: NotifyOptions, output: Output
+    run: RecipeRun, mode: RunMode, placement: PlacementOptions, notify_options: NotifyOptions, output: Output
 ) -> None:
     """Run a command until it has succeeded, or show the plan. Raises JobError if the command fails."""
-    check = build_check(placement, is_real_run=not manner.dry_run)
+    check = build_check(placement, is_real_run=not mode.dry_run)
     check.check_submitted(run.recipe.jobs[0].config["command"])
     print_findings(check, is_quiet=output.quiet)
-    if manner.dry_run:
-        start_run(run, manner, placement, notifying, output)
+    if mode.dry_run:
+        start_run(run, mode, placement, notify_options, output)
         return
     folder = lay_out(run.recipe, storage.absolute(run.run_dir))[JOB].folder
     num_launches = len(folder.launch_order())
@@ -117,7 +117,7 @@ def start_script(
     is_finished = folder.manifest() is not None
     digests = {} if is_finished else digest_named_data(config.command, config.working_dir, folder.run_url)
     try:
-        start_run(run, manner, placement, notifying, output)
+        start_run(run, mode, placement, notify_options, output)
     finally:
         if len(folder.launch_order()) > num_launches:  # the script has got this command's variables
             record_variables(folder)

@@ -78,7 +78,7 @@ def datatrove(
     *,
     options: DatatroveOptions,
     placement: PlacementOptions,
-    telling: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Run an unchanged datatrove script: each executor becomes a job, and each rank a shard.
@@ -98,8 +98,8 @@ def datatrove(
         ScriptOptions(
             run_dir=options.run_dir or name_run_dir(argv),
             placement=placement,
-            manner=RunMode.from_options(options),
-            telling=telling,
+            mode=RunMode.from_options(options),
+            notify_options=notify_options,
             output=output,
             limits=ResourceOptions(time=options.time, mem=options.mem).limits(),
             stock=options.stock,
@@ -135,7 +135,7 @@ def _run_script(path: str, script_state: DatatroveScript) -> None:
             frames = frames.tb_next
         traceback.print_exception(type(error), error, frames)
         what = "the script has failed"
-        if options.manner.dry_run and script_state.runs:
+        if options.mode.dry_run and script_state.runs:
             script_state.finish()
             what += ", perhaps because a dry run produces no results; the plan shows the executors so far"
         raise JobError(what, where=path, got=f"{type(error).__name__}: {error}") from error

@@ -55,7 +55,7 @@ def drive(
         ),
     ] = False,
     placement: PlacementOptions,
-    telling: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Continue a run whose driver, the process that submits its jobs, has ended.
@@ -66,7 +66,12 @@ def drive(
     try:
         with use_repeated_modules(run_dir):
             _drive(
-                run_dir, controller, detach=detach, typed_placement=placement, telling=telling, output=output
+                run_dir,
+                controller,
+                detach=detach,
+                typed_placement=placement,
+                notify_options=notify_options,
+                output=output,
             )
     except Exception as error:
         # Users rarely read a controller's log, so the error is saved for `tokenmill status`.
@@ -83,7 +88,7 @@ def _drive(
     *,
     detach: bool,
     typed_placement: PlacementOptions,
-    telling: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Drive a run as a process, a controller job or a gate, and queue a successor if one is needed."""
@@ -118,7 +123,7 @@ def _drive(
     )
     with with_standby(run_dir, controller, executor, variable("SLURM_JOB_ID")):
         try:
-            drive_run(arguments, run_dir, placement, load_notify_options(run_dir, telling), output)
+            drive_run(arguments, run_dir, placement, load_notify_options(run_dir, notify_options), output)
         except OutdatedPlanError:
             if controller == "process":
                 raise

@@ -55,7 +55,7 @@ def evaluate_models(
     options: _CommandOptions,
     resources: ResourceOptions = NO_RESOURCES,
     placement: PlacementOptions,
-    telling: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Score models on benchmarks, or on your own test rows.
@@ -102,7 +102,7 @@ def evaluate_models(
         )
         serve_torchrun_rank(placement, options.run_dir or default_dir)
     write_scores = functools.partial(_write_scores, scores_path) if scores_path else None
-    score_models(model_paths, benchmarks, options, placement, telling, output, write_scores)
+    score_models(model_paths, benchmarks, options, placement, notify_options, output, write_scores)
 
 
 def _write_scores(scores_path: str, evaluation: Evaluation) -> None:

@@ -41,7 +41,7 @@ def fetch(
     ],
     *,
     placement: PlacementOptions,
-    telling: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Download data into a folder, for nodes without internet access.
@@ -68,7 +68,7 @@ def fetch(
     arguments = DriverArguments(
         recipe=with_secrets(recipe, executor), executor=executor, detach=False, retry_failed=True
     )
-    drive_run(arguments, run_dir, placement, telling, output)
+    drive_run(arguments, run_dir, placement, notify_options, output)
 
 
 def _refuse_used(folder: str, urls: tuple[str, ...]) -> None:

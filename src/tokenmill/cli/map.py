@@ -206,7 +206,7 @@ def map_command(
     options: _Options,
     resources: _Resources,
     placement: PlacementOptions,
-    notifying: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Run a shell command for each item, and then print the outputs in order.
@@ -246,15 +246,19 @@ def map_command(
     if options.smoke_test:
         from tokenmill.api.smoke_commands import CommandTest  # deferred: other runs need not import it
 
-        CommandTest(placement, notifying, output, options.smoke_seconds).test_map(map_run, function)
+        CommandTest(placement, notify_options, output, options.smoke_seconds).test_map(map_run, function)
         return
     run_mode = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
     if not run_mode.dry_run:
-        _run(map_run, function, run_mode, placement, notifying, output)
+        _run(map_run, function, run_mode, placement, notify_options, output)
         return
     with stdout_to_stderr():
         start_map(
-            map_run, run_mode, placement, notifying, output_of_function(quiet=output.quiet or output.json)
+            map_run,
+            run_mode,
+            placement,
+            notify_options,
+            output_of_function(quiet=output.quiet or output.json),
         )
     if output.json:
         output.show({"run": map_run.run_dir, "commands": list(map(template.show, rows))}, lambda: None)
@@ -308,7 +312,7 @@ def _run(
     function: ShellCommand,
     run_mode: RunMode,
     placement: PlacementOptions,
-    notifying: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Run the map, print the outputs of the finished items, and raise if any item has no result."""
@@ -317,7 +321,7 @@ def _run(
     error = None
     try:
         with stdout_to_stderr():
-            start_map(map_run, run_mode, placement, notifying, progress_only)
+            start_map(map_run, run_mode, placement, notify_options, progress_only)
     except JobError as raised:
         error = raised
     if not error and (run_mode.detach or run_mode.controller != "process"):

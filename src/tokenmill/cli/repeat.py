@@ -73,42 +73,42 @@ def repeat(
         ),
     ] = "",
     *,
-    manner: RepeatOptions,
+    mode: RepeatOptions,
     placement: PlacementOptions,
-    telling: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Compute a run again from its folder, with its recorded jobs and modules, and compare the results."""
     # Check the request, and ask the user to trust the run's code, before the new folder is written.
     run_url = storage.absolute(run_dir).rstrip("/")
     new_url = storage.absolute(new_dir or f"{run_url}-repeat")
-    parse_overrides(manner.overrides)  # a typo is refused before anything is written
+    parse_overrides(mode.overrides)  # a typo is refused before anything is written
     confirm_run(run_url)  # also for a dry run, which imports the modules
     hide_in_streams(run_redactor(run_url).text)
     repeating.refuse_used_folder(run_url, new_url)
     software = repeating.choose_software(run_url)
     confirm_remote_modules(run_url, list(software.modules))
-    if not manner.dry_run:
+    if not mode.dry_run:
         confirm_run(new_url)
         repeating.begin_repetition(run_url, new_url)
     if software.modules:
         modules = describe_changes(list(software.modules))
         print(f"importing the custom code that the run has stored: {modules}", file=sys.stderr)
     # Run the recorded jobs in the new folder, with the modules that the original run stored.
-    with repeating.use_stored_modules(run_url, software, "" if manner.dry_run else new_url):
-        if not manner.dry_run:
+    with repeating.use_stored_modules(run_url, software, "" if mode.dry_run else new_url):
+        if not mode.dry_run:
             serve_torchrun_rank(placement, new_url)
-        recipe = _load_recipe(run_url, new_url, manner)
-        if not manner.use_new_inputs:
+        recipe = _load_recipe(run_url, new_url, mode)
+        if not mode.use_new_inputs:
             finder = CodeFinder(find_user_modules(placement), run_url)
             refuse_changed_jobs(run_url, recipe, software.modules, finder)
         if placement.site:
             site = site_of(make_executor(placement, only_look=True))
             repeating.refuse_hidden_modules(software, recipe.jobs, site_folders(site))
-        recipe = releasing(recipe) if manner.release else recipe
+        recipe = releasing(recipe) if mode.release else recipe
         run = RecipeRun(recipe=recipe, run_dir=new_url, retry_failed=True, shows_results=False)
-        start_run(run, manner, placement, telling, output)
-    if not manner.dry_run:
+        start_run(run, mode, placement, notify_options, output)
+    if not mode.dry_run:
         _show_comparison(run_url, new_url, output)
         _print_warnings(new_url)
 
@@ -121,14 +121,14 @@ def _print_warnings(new_url: str) -> None:
             print(f"warning: {text}", file=sys.stderr)
 
 
-def _load_recipe(run_url: str, new_url: str, manner: RepeatOptions) -> Recipe:
+def _load_recipe(run_url: str, new_url: str, mode: RepeatOptions) -> Recipe:
     """Build the recipe that repeats the run.
 
     ``--set`` and ``--reuse`` are saved in the new folder, except in a dry run. A later command may omit them.
     """
     typed_options = SavedRepeat(
-        overrides=tuple(manner.overrides or ()),
-        reuse=tuple(manner.reuse or ()),
+        overrides=tuple(mode.overrides or ()),
+        reuse=tuple(mode.reuse or ()),
         working_dir=os.getcwd(),
     )
     options = recall_options(new_url, typed_options)
@@ -138,11 +138,11 @@ def _load_recipe(run_url: str, new_url: str, manner: RepeatOptions) -> Recipe:
             run_url,
             overrides,
             options.reuse,
-            manner.write_outside or (),
-            uses_new_inputs=manner.use_new_inputs,
-            keeps_old_inputs=manner.keep_old_inputs,
+            mode.write_outside or (),
+            uses_new_inputs=mode.use_new_inputs,
+            keeps_old_inputs=mode.keep_old_inputs,
         )
-    if not manner.dry_run:
+    if not mode.dry_run:
         save_options(new_url, options)
     return recipe
 

@@ -131,7 +131,7 @@ def resume(
     *,
     release: ReleaseOption = False,
     placement: ResumeOptions,
-    telling: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Continue a run and retry its failed shards.
@@ -201,7 +201,7 @@ def resume(
         run = replace(run, output_request=_choose_output(run, is_detached=is_detached), start=start)
         if dry_run:
             print_flag_values(flag_overrides, output, run.overrides[-len(overrides) :])
-        start_run(run, mode, run_placement, load_notify_options(run_dir, telling), output)
+        start_run(run, mode, run_placement, load_notify_options(run_dir, notify_options), output)
     if not dry_run:
         _write_output(run, output)
     if not (dry_run or is_detached or mode.smoke_test):

@@ -50,9 +50,9 @@ def run(
     run_dir: RunOption = None,
     overrides: SetOption = None,
     *,
-    manner: RunOptions,
+    mode: RunOptions,
     placement: PlacementOptions,
-    telling: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Run a recipe, or continue its run. Jobs that are already complete are skipped.
@@ -60,22 +60,22 @@ def run(
     `tokenmill run RECIPE --help` lists the flags of a recipe, and those of sbatch, such as --nodes and
     --time.
     """
-    if manner.after and _postpone(recipe, run_dir, overrides, manner, placement, output):
+    if mode.after and _postpone(recipe, run_dir, overrides, mode, placement, output):
         return
     line = current_line()
     folder = line.choose_run_dir(recipe, run_dir)
     start = identify_command(folder, line.typed, recipe)
-    runs_here = placement.executor_name == ProcessesExecutor.name and not manner.dry_run
+    runs_here = placement.executor_name == ProcessesExecutor.name and not mode.dry_run
     # Importing torch is slow, so it starts in the background while the run is planned.
     imports_torch_early = runs_here and _reads_input_checkpoint(start.recipe)
     with importing_torch_ahead() if imports_torch_early else nullcontext():
-        if not manner.dry_run:
+        if not mode.dry_run:
             serve_torchrun_rank(placement, folder)
         recipe_run: RecipeRun | None
         if start.continues_saved_run:
             recipe_run = load_saved_run(folder, placement)
         else:
-            recipe_run = _load_typed_run(start.recipe, folder, overrides, manner, placement, output)
+            recipe_run = _load_typed_run(start.recipe, folder, overrides, mode, placement, output)
         if recipe_run is None:
             return
         # Without --run-dir the folder is chosen automatically, and may hold an earlier run.
@@ -85,12 +85,10 @@ def run(
             if not (output.quiet or output.json):
                 suffix = " (continuing the existing run)" if already_exists else ""
                 print(f"run folder: {folder}{suffix}", file=sys.stderr)
-        line.check_output(
-            recipe_run.recipe, folder, is_detached=manner.detach or manner.controller != "process"
-        )
+        line.check_output(recipe_run.recipe, folder, is_detached=mode.detach or mode.controller != "process")
         recipe_run = replace(recipe_run, output_request=line.build_output_request(), start=start)
-        start_run(recipe_run, manner, placement, telling, output)
-    if line.output_file and not manner.dry_run:
+        start_run(recipe_run, mode, placement, notify_options, output)
+    if line.output_file and not mode.dry_run:
         write_documents(folder, line.output_file, output, keeps_columns=line.keeps_columns)
 
 
@@ -98,7 +96,7 @@ def _load_typed_run(
     recipe: str,
     folder: str,
     overrides: list[str] | None,
-    manner: RunOptions,
+    mode: RunOptions,
     placement: PlacementOptions,
     output: Output,
 ) -> RecipeRun | None:
@@ -106,28 +104,28 @@ def _load_typed_run(
 
     Returns None after showing the dry run of a command whose input an earlier job has yet to make.
     """
-    set_overrides = [*parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
-    flag_overrides = read_flag_overrides(recipe, placement, set_overrides, is_plan=manner.dry_run)
+    set_overrides = [*parse_overrides(overrides), *recipes.overrides_of_options(mode.sweep or ())]
+    flag_overrides = read_flag_overrides(recipe, placement, set_overrides, is_plan=mode.dry_run)
     all_overrides = [*flag_overrides, *set_overrides]
     later = None
-    if manner.dry_run and not manner.smoke_test and (placement.batch_script or manner.after):
+    if mode.dry_run and not mode.smoke_test and (placement.batch_script or mode.after):
         from tokenmill.cli.later_inputs import LaterInputs  # deferred: it imports the benchmarks
 
-        later = LaterInputs(recipe, all_overrides, folder, manner.after or ())
+        later = LaterInputs(recipe, all_overrides, folder, mode.after or ())
     if later and later.missing:
-        later.show_dry_run(placement, manner.hardware, output)
+        later.show_dry_run(placement, mode.hardware, output)
         return None
     is_filled = has_filled_ranks(current_line().flags)
     try:
         loaded = load_run(
-            recipe, folder, all_overrides, manner, output, is_filled=is_filled, placement=placement
+            recipe, folder, all_overrides, mode, output, is_filled=is_filled, placement=placement
         )
     except InputError:
         if not (later and later.unfinished):
             raise
-        later.show_dry_run(placement, manner.hardware, output)
+        later.show_dry_run(placement, mode.hardware, output)
         return None
-    if manner.dry_run:
+    if mode.dry_run:
         print_flag_values(flag_overrides, output, loaded.overrides)
     return loaded
 
@@ -136,18 +134,18 @@ def _postpone(
     recipe: str,
     run_dir: str | None,
     overrides: list[str] | None,
-    manner: RunOptions,
+    mode: RunOptions,
     placement: PlacementOptions,
     output: Output,
 ) -> bool:
     """Submit the command as a SLURM job for ``--after``. Return False if it must run now instead."""
     from tokenmill.cli.after import postpone_command  # deferred: it imports the SLURM back end
 
-    if manner.dry_run:
+    if mode.dry_run:
         print_note("a dry run does not wait for --after, and reads the inputs as they are now")
         return False
     line = current_line()
-    if line.output_file or not (manner.detach or manner.controller != "process"):
+    if line.output_file or not (mode.detach or mode.controller != "process"):
         raise ConfigError(
             "with --after, SLURM runs the command later, so this command cannot wait for its run",
             where="--after",
@@ -158,7 +156,7 @@ def _postpone(
     with suppress(InputError):
         read_flag_overrides(recipe, placement, parse_overrides(overrides), is_plan=False)
     folder = line.choose_run_dir(recipe, run_dir)
-    return postpone_command(manner.after or (), line.typed[1:], placement, folder, output)
+    return postpone_command(mode.after or (), line.typed[1:], placement, folder, output)
 
 
 def _reads_input_checkpoint(recipe: str) -> bool:

@@ -138,7 +138,7 @@ def submit(
     options: _Options,
     smoke: CommandSmokeOptions,
     placement: PlacementOptions,
-    notifying: NotifyOptions,
+    notify_options: NotifyOptions,
     output: Output,
 ) -> None:
     """Run your own script on one or more nodes, with torchrun's variables, and wait until it ends.
@@ -176,13 +176,13 @@ def submit(
     if smoke.smoke_test:
         from tokenmill.api.smoke_commands import CommandTest  # deferred: other runs need not import it
 
-        CommandTest(placement, notifying, output, smoke.smoke_seconds).test_script(run)
+        CommandTest(placement, notify_options, output, smoke.smoke_seconds).test_script(run)
         return
     script = build(ScriptConfig, run.recipe.jobs[0].config, JOB)  # with the options that the run has kept
     if mode.dry_run:
         if not output.quiet:
             _announce_restarts(run, script, placement)
-        start_script(run, mode, placement, notifying, output)
+        start_script(run, mode, placement, notify_options, output)
         return
 
     # Say whether the command starts a new run, continues one, or has nothing to do.
@@ -206,7 +206,7 @@ def submit(
     # Run the script. Without --quiet or --json, its output is copied to the terminal.
     try:
         with contextlib.nullcontext() if output.quiet or output.json else _printing_new_output(output_file):
-            start_script(run, mode, placement, notifying, output_of_function(quiet=True))
+            start_script(run, mode, placement, notify_options, output_of_function(quiet=True))
     except JobError as error:
         if output.json:
             print_json_error(type(error).__name__, error)

@@ -179,7 +179,7 @@ class DatatroveScript:
 
     def _await_completions(self, executor: Any) -> None:
         """Poll until all ranks of an executor are complete. A dry run does not wait."""
-        while not self.options.manner.dry_run:
+        while not self.options.mode.dry_run:
             num_incomplete = len(executor.get_incomplete_ranks(skip_completed=True))
             if not num_incomplete:
                 break
@@ -189,7 +189,7 @@ class DatatroveScript:
 
     def _start(self, run: ScriptRun, stages: Sequence[ScriptStage], *, is_local: bool) -> Any:
         """Start the new stages. For local executors, wait and return the last stage's statistics."""
-        if self.options.manner.dry_run:
+        if self.options.mode.dry_run:
             return None
         # A stage with jobs records its digest when the run stores the stage.
         for stage in stages:
@@ -206,7 +206,7 @@ class DatatroveScript:
 
     def finish(self) -> None:
         """End the script: wait for the submitted jobs and print the results, or print a dry run's plan."""
-        mode = self.options.manner
+        mode = self.options.mode
         has_submitted = any(run.is_on_slurm for run in self.runs.values())
         if (mode.detach or mode.controller != "process") and not has_submitted:
             warn_once("--detach and --controller had no effect, since nothing was submitted to SLURM")
@@ -295,13 +295,13 @@ def _find_script(keywords: Mapping[str, Any]) -> DatatroveScript:
     options = ScriptOptions(
         run_dir=storage.absolute(path_text(keywords.get("run_dir") or name_run_dir(sys.argv), "run_dir")),
         placement=build_placement(keywords, _WHERE),
-        manner=build_options(RunMode, keywords, _WHERE),
-        telling=build_options(NotifyOptions, keywords, _WHERE),
+        mode=build_options(RunMode, keywords, _WHERE),
+        notify_options=build_options(NotifyOptions, keywords, _WHERE),
         output=output_of_function(quiet=bool(keywords.get("quiet"))),
         limits={},
         stock=bool(keywords.get("stock")),
     )
-    if options.manner.dry_run:
+    if options.mode.dry_run:
         return DatatroveScript(options)
     script = _scripts.setdefault(options.run_dir, DatatroveScript(options))
     if script.options != options:
@@ -318,7 +318,7 @@ def _run(executor: Any) -> Any:
     script = _find_script(keywords)
     with called_from_python("run()", trust_run=keywords.get("trust_run", False)):
         stats = script.run(executor)
-        if script.options.manner.dry_run:
+        if script.options.mode.dry_run:
             script.finish()  # prints the plan
         for run in script.runs.values():  # the end of such a script cannot be observed
             run.forget_remainder()
@@ -329,7 +329,7 @@ def _run_under_command(script: DatatroveScript, executor: Any, keywords: Mapping
     """Run an executor under ``tokenmill datatrove``, whose options replace the executor's ``keywords``."""
     _refuse_other_datatrove()
     asks_for_dry_run = keywords.get("dry_run") or keywords.get("executor") == DRY_RUN
-    if asks_for_dry_run and not script.options.manner.dry_run:
+    if asks_for_dry_run and not script.options.mode.dry_run:
         raise ConfigError(
             "the script asks for a dry run, but the command was not started as one",
             where=_WHERE,

@@ -61,8 +61,8 @@ class ScriptOptions:
 
     run_dir: str
     placement: PlacementOptions
-    manner: RunMode
-    telling: NotifyOptions
+    mode: RunMode
+    notify_options: NotifyOptions
     output: Output
     limits: Mapping[str, int]
     """Resources that override those of every executor."""
@@ -137,7 +137,7 @@ class ScriptRun:
         stage = ScriptStage(
             name=name, executor=executor, digest=digest, inputs=inputs, completions=completions
         )
-        stage.completions.check_pipeline(name, keeps_old=self.options.manner.keep_old_inputs)
+        stage.completions.check_pipeline(name, keeps_old=self.options.mode.keep_old_inputs)
         if stage.completions.remaining:
             check_script_state(executor.pipeline, where)
             if executor.workers == 1 and not arguments.is_for_slurm(executor):
@@ -235,7 +235,7 @@ class ScriptRun:
         Datatrove writes directly to the final file names, so two jobs with the same rank would damage them.
         """
         launches = [launch for folder in replaced if not folder.manifest() for launch in launches_of(folder)]
-        if not launches or not self.is_on_slurm or self.options.manner.dry_run:
+        if not launches or not self.is_on_slurm or self.options.mode.dry_run:
             return
         live_tokens = make_executor(self.options.placement).live(launches)
         if live_tokens is None or live_tokens:  # None: squeue does not answer, so tasks may be queued
@@ -346,7 +346,7 @@ class ScriptRun:
         jobs = {name: job for stage in self.stages for name, job in stage.jobs.items()}
         if not jobs:
             return
-        mode = replace(options.manner, detach=detach and self.is_on_slurm)
+        mode = replace(options.mode, detach=detach and self.is_on_slurm)
         if not (is_last and self.is_on_slurm):  # only the final start on SLURM may use a controller job
             mode = replace(mode, controller="process")
 
@@ -376,7 +376,7 @@ class ScriptRun:
                 scope=DriverScope(kept_jobs=kept_jobs),
                 executor=self._reuse_executor(),
             )
-            start_run(run, mode, placement, options.telling, options.output)
+            start_run(run, mode, placement, options.notify_options, options.output)
         self._started_jobs |= {job.name: job for job in recipe.jobs}
 
     def _select_new(self, jobs: Mapping[str, Any]) -> dict[str, Any]:
@@ -427,7 +427,7 @@ class ScriptRun:
 
     def forget_remainder(self) -> None:
         """Drop the record that a part of the script has yet to run."""
-        if not self.options.manner.dry_run:
+        if not self.options.mode.dry_run:
             record_remainder(self._url, exists=False)
 
     def update_report(self) -> None:
