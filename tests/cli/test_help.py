@@ -26,9 +26,10 @@ def list_described_flags(text: str) -> set[str]:
 def test_help_names_every_option_and_leaves_the_description_of_cluster_options_to_run(name):
     text = read_help(name)
     command = get_command(app).get_command(None, name)
-    options = [each for each in getattr(command, "default", command).params if each.opts[0].startswith("-")]
+    parameters = getattr(command, "default", command).params
+    options = [parameter for parameter in parameters if parameter.opts[0].startswith("-")]
     named = set(re.findall(r"--[\w-]+", text))
-    assert [each.name for each in options if not each.hidden and not named & set(each.opts)] == []
+    assert [option.name for option in options if not option.hidden and not named & set(option.opts)] == []
     folded = set(re.findall(r"--[\w-]+", text.partition("  also: ")[2].partition("`")[0]))
     assert {"--account", "--mail-type"} <= folded <= list_described_flags(read_help("run"))
     assert not folded & list_described_flags(text)
@@ -41,6 +42,24 @@ def test_sft_help_has_the_flags_of_the_readme_and_explains_each_automatic_defaul
     text = " ".join(text.split())
     assert "Column that has the prompts. --completion-column" in text  # it has no default
     assert text.count("(default: auto)") == text.count(" auto means ") == 4
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("recipe", ["continue-pretraining", "on-the-fly", "train-and-evaluate"])
+def test_help_offers_stop_at_step_for_every_kind_of_training_job(recipe):
+    assert "--stop-at-step" in list_described_flags(read_help(f"run {recipe}"))
+
+
+@pytest.mark.not_quick
+def test_help_names_the_value_of_every_option_instead_of_its_python_type():
+    for command in EXAMPLES:
+        assert re.findall(r"--[\w-]+ <.*?>", read_help(command)) == [], command
+
+
+def test_evaluate_help_has_the_whole_summary_of_each_subcommand():
+    commands = " ".join(read_help("evaluate").partition("\nCommands:")[2].split())
+    assert "how much better the second is, and with what confidence. leaderboard" in commands
+    assert "..." not in commands
 
 
 def test_recipe_without_training_has_no_stop_at_step_and_keeps_the_default_of_its_column():

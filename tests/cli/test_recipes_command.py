@@ -74,6 +74,7 @@ def test_every_shipped_recipe_has_a_stage_and_a_summary_on_one_line() -> None:
     assert sorted(listed) == sorted([row["name"], row["summary"]] for row in rows)
     sizes = [name.removeprefix("llama-") for name, _ in listed if name.startswith("llama-")]
     assert sizes == ["10m", "135m", "1.2b", "8b", "32b", "70b"]
+    assert lines[-1] == "`grpo` is another name of `verifiable-rewards`."
     assert max(map(len, lines)) <= 80
 
 

@@ -46,12 +46,16 @@ class ModelLoadOptions:
         typer.Option("--tokenizer", metavar="FILE", help="Use this tokenizer instead of the model's own."),
     ] = ""
     device: Annotated[
-        str, typer.Option("--device", help="Run on cpu or cuda. The default is cuda if there is a GPU.")
+        str,
+        typer.Option(
+            "--device", metavar="NAME", help="Run on cpu or cuda. The default is cuda if there is a GPU."
+        ),
     ] = ""
     dtype: Annotated[
         str,
         typer.Option(
             "--dtype",
+            metavar="NAME",
             help="Compute in this data type. The default is bfloat16 if a GPU supports it, else float32.",
         ),
     ] = ""
@@ -60,6 +64,7 @@ class ModelLoadOptions:
         typer.Option(
             "--quantization",
             "--weights",
+            metavar="NAME",
             help="Quantize the weights to int8, int4 or nf4 while loading them.",
         ),
     ] = ""
@@ -67,6 +72,7 @@ class ModelLoadOptions:
         int,
         typer.Option(
             "--tp",
+            metavar="N",
             min=1,
             help="Split the model over this many GPUs or CPU processes of one machine (tensor parallelism).",
         ),
@@ -103,6 +109,8 @@ class ModelLoadOptions:
         int,
         typer.Option(
             "--cache-tokens",
+            metavar="N",
+            show_default=False,
             min=0,
             help="Limit the KV cache to this many tokens. By default it takes the free memory of the GPU.",
         ),
@@ -110,13 +118,17 @@ class ModelLoadOptions:
     cache_dtype: Annotated[
         str,
         typer.Option(
-            "--cache-dtype", help="Store the KV cache in this data type. On a CPU, bfloat16 halves its size."
+            "--cache-dtype",
+            metavar="NAME",
+            help="Store the KV cache in this data type. On a CPU, bfloat16 halves its size.",
         ),
     ] = "auto"
     threads: Annotated[
         int,
         typer.Option(
             "--threads",
+            metavar="N",
+            show_default=False,
             help="Use this many CPU threads per process. The default is all cores up to OMP_NUM_THREADS, "
             "or one for a small model.",
         ),
@@ -131,7 +143,8 @@ class ModelLoadOptions:
         ),
     ] = ""
     draft_tokens: Annotated[
-        int, typer.Option("--draft-tokens", min=1, help="Draft at most this many tokens per step.")
+        int,
+        typer.Option("--draft-tokens", metavar="N", min=1, help="Draft at most this many tokens per step."),
     ] = 4
     draft_quantization: Annotated[
         str,
@@ -321,46 +334,60 @@ class TextOptions:
     max_new_tokens: Annotated[
         int,
         typer.Option(
-            "--max-new-tokens", "--max-tokens", min=1, help="Generate at most this many tokens per answer."
+            "--max-new-tokens",
+            "--max-tokens",
+            metavar="N",
+            min=1,
+            help="Generate at most this many tokens per answer.",
         ),
     ] = 512
     temperature: Annotated[
         float | None,
         typer.Option(
             "--temperature",
+            metavar="T",
             help="Sample at this temperature. The default is 0 (greedy decoding), but `chat` takes the "
             "model's own default.",
         ),
     ] = None
     top_k: Annotated[
         int | None,
-        typer.Option("--top-k", help="Sample from the k most probable tokens. 0 keeps all tokens."),
+        typer.Option(
+            "--top-k", metavar="N", help="Sample from the k most probable tokens. 0 keeps all tokens."
+        ),
     ] = None
     top_p: Annotated[
         float | None,
         typer.Option(
-            "--top-p", help="Sample from the most probable tokens that together have this probability."
+            "--top-p",
+            metavar="P",
+            help="Sample from the most probable tokens that together have this probability.",
         ),
     ] = None
     min_p: Annotated[
         float | None,
         typer.Option(
-            "--min-p", help="Sample from the tokens with at least this share of the top probability."
+            "--min-p",
+            metavar="P",
+            help="Sample from the tokens with at least this share of the top probability.",
         ),
     ] = None
     repetition_penalty: Annotated[
         float | None,
         typer.Option(
             "--repetition-penalty",
+            metavar="FACTOR",
             min=0.01,
             max=100,
             help="Penalize repeated tokens by this factor. 1 means no penalty.",
         ),
     ] = None
-    seed: Annotated[int, typer.Option("--seed", help="Use this random seed for sampling.")] = 0
+    seed: Annotated[int, typer.Option("--seed", metavar="N", help="Use this random seed for sampling.")] = 0
     stop: Annotated[
         list[str] | None,
-        typer.Option("--stop", help="End an answer at this text. You can repeat this option."),
+        typer.Option(
+            "--stop", metavar="TEXT", help="End an answer at this text. You can repeat this option."
+        ),
     ] = None
 
     def with_defaults(self, defaults: SamplingDefaults) -> "TextOptions":

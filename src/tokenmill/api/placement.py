@@ -151,11 +151,17 @@ class PlacementOptions(SbatchOptions):
     ] = ""
     site: Annotated[
         str,
-        typer.Option("--site", help="Run on the SLURM cluster of this site: a file, or a name in slurm/."),
+        typer.Option(
+            "--site",
+            metavar="NAME",
+            help="Run on the SLURM cluster of this site: a file, or a name in slurm/.",
+        ),
     ] = ""
     workers: Annotated[
         int,
-        typer.Option("--workers", min=0, help="Maximum processes or MPI ranks; 0: one per core."),
+        typer.Option(
+            "--workers", metavar="N", min=0, help="Maximum processes or MPI ranks; 0: one per core."
+        ),
     ] = 0
     requeue: Annotated[
         bool | None,

@@ -48,6 +48,7 @@ def chat(
         str | None,
         typer.Option(
             "--system",
+            metavar="TEXT",
             help='Use this system prompt, or "" for none. The default is the prompt that the model was '
             "trained with.",
         ),

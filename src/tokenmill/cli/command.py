@@ -392,6 +392,7 @@ RunOption = Annotated[
     str | None,
     typer.Option(
         "--run-dir",
+        metavar="DIR",
         help="Put the run in this folder, or continue the run that is there. The default is runs/RECIPE.",
     ),
 ]

@@ -35,6 +35,7 @@ def convert(
         int | None,
         typer.Option(
             "--gpus",
+            metavar="N",
             min=1,
             help="The total number of GPUs that TRL trains on, which multiplies its batch size.",
         ),

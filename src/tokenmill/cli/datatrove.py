@@ -34,6 +34,7 @@ class DatatroveOptions:
         str,
         typer.Option(
             "--run-dir",
+            metavar="DIR",
             help="Put the run in this folder. The default is runs/SCRIPT, plus a hash of the script's "
             "arguments if it has any.",
         ),

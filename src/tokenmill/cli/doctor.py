@@ -71,27 +71,32 @@ class DoctorOptions(SbatchOptions):
         str,
         typer.Option(
             "--site",
+            metavar="NAME",
             help="Check the cluster of this site: a file, or a name in slurm/. Without a site or a SLURM "
             "option, this machine is checked.",
         ),
     ] = ""
-    nodes: Annotated[int, typer.Option("--nodes", min=1, help="Check this many nodes.")] = 1
+    nodes: Annotated[int, typer.Option("--nodes", metavar="N", min=1, help="Check this many nodes.")] = 1
     gpus_per_node: Annotated[
         int | None,
         typer.Option(
             "--gpus-per-node",
+            metavar="N",
             min=0,
             help="Check this many GPUs per node. The default is all GPUs, and 0 checks the CPUs.",
         ),
     ] = None
     ranks_per_node: Annotated[
         int | None,
-        typer.Option("--ranks-per-node", min=1, help="Check the CPUs, with this many processes per node."),
+        typer.Option(
+            "--ranks-per-node", metavar="N", min=1, help="Check the CPUs, with this many processes per node."
+        ),
     ] = None
     recipe: Annotated[
         str,
         typer.Option(
             "--recipe",
+            metavar="NAME",
             help="Also check the first step of this recipe's jobs, at full size and without their data. "
             "--set then applies to this recipe.",
         ),
@@ -100,6 +105,7 @@ class DoctorOptions(SbatchOptions):
         list[str] | None,
         typer.Option(
             "--job",
+            metavar="NAME",
             help="Check this job of --recipe. The default is every job with GPUs. You can repeat this "
             "option.",
         ),
@@ -108,6 +114,7 @@ class DoctorOptions(SbatchOptions):
         str,
         typer.Option(
             "--hardware",
+            metavar="NAME",
             help="Expect the speeds in this hardware file. By default the file is chosen by the GPU.",
         ),
     ] = ""
@@ -115,6 +122,7 @@ class DoctorOptions(SbatchOptions):
         str,
         typer.Option(
             "--run-dir",
+            metavar="DIR",
             help="Write the results to this folder, which should be on the same file system as your runs.",
         ),
     ] = "runs/doctor"

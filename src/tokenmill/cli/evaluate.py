@@ -86,7 +86,10 @@ class _EvaluateGroup(TyperGroup):
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         self.default.format_help(ctx, formatter)
-        self.format_commands(ctx, formatter)
+        # Typer's own list would cut each summary off at the end of its line.
+        rows = [(name, (item.help or "").partition("\n\n")[0]) for name, item in self.commands.items()]
+        with formatter.section("Commands"):
+            formatter.write_dl(rows)
 
 
 group = typer.Typer(

@@ -63,7 +63,7 @@ def evaluate_models(
     Benchmarks are downloaded once. If an evaluation is interrupted, the same command continues it. With the
     same --run-dir, only new models and checkpoints are scored.
 
-    To score each checkpoint while a training runs: tokenmill evaluate RUN --follow
+    To score each checkpoint during a training run: tokenmill evaluate RUN --follow
 
     To compare two runs that have been scored: tokenmill evaluate compare RUN_A RUN_B
 

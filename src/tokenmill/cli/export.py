@@ -37,6 +37,7 @@ _FormatOption = Annotated[
     str,
     typer.Option(
         "--format",
+        metavar="NAME",
         help="Choose folder (Hugging Face), adapter (PEFT), gguf or ollama. The default is gguf for a "
         "name that ends in .gguf, and otherwise folder.",
     ),
@@ -46,6 +47,7 @@ _DtypeOption = Annotated[
     typer.Option(
         "--dtype",
         "--quantization",
+        metavar="NAME",
         help="Store the weights as auto (no rounding), float32, bfloat16 or nf4. GGUF also has q8_0, "
         "q5_0, q4_1 and q4_0. With llama-quantize installed, it has q6_k, q5_k_m, q4_k_m and "
         "q3_k_m too.",

@@ -68,6 +68,7 @@ class GenerateOptions(TextOptions):
         str | None,
         typer.Option(
             "--system",
+            metavar="TEXT",
             help='Begin each chat with this system prompt, or use "" for none. A system prompt implies '
             "--chat. The default is the prompt that the model was trained with.",
         ),

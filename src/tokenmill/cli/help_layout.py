@@ -7,7 +7,8 @@ from typing import Any
 from tokenmill.cli.parsing.words import is_argument
 
 _MAIN_CLUSTER_OPTIONS = ("--partition", "--site", "--executor", "--gpus", "--time", "--mem", "--detach")
-"""The cluster's options that keep their description."""
+"""The options for resources and the cluster that keep their description."""
+_CLUSTER_TITLE = "Resources and cluster"
 
 
 def write_folded_options(
@@ -17,7 +18,7 @@ def write_folded_options(
 
     The parameters in ``folded_names`` are only named, unless they are among the main options of a cluster.
     """
-    sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": [], "On a cluster": []}
+    sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": [], _CLUSTER_TITLE: []}
     folded_flags = []
     for parameter in parameters:
         row = parameter.get_help_record(ctx)
@@ -27,7 +28,7 @@ def write_folded_options(
         if is_argument(parameter):
             sections["Arguments"].append(row)
         elif flag in _MAIN_CLUSTER_OPTIONS:
-            sections["On a cluster"].append(row)
+            sections[_CLUSTER_TITLE].append(row)
         elif parameter.name in folded_names:
             folded_flags.append(flag)
         else:
@@ -37,7 +38,7 @@ def write_folded_options(
             formatter.write_dl(rows)
     with formatter.indentation():
         write_names(formatter, "also: ", folded_flags)
-        formatter.write_text("`tokenmill run --help` describes these.")
+        formatter.write_text("`tokenmill run --help` describes the options that are only named here.")
 
 
 def write_names(formatter: Any, label: str, names: Sequence[str]) -> None:

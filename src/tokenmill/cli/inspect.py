@@ -37,7 +37,9 @@ class InspectOptions:
             'For documents, you can also filter with domain:x.org and reason:"regex: found".',
         ),
     ] = ""
-    limit: Annotated[int, typer.Option("--limit", min=1, help="Show at most this many hits or items.")] = 10
+    limit: Annotated[
+        int, typer.Option("--limit", metavar="N", min=1, help="Show at most this many hits or items.")
+    ] = 10
     model: Annotated[
         str, typer.Option("--model", metavar="NAME", help="Show only the wrong answers of this model.")
     ] = ""
@@ -45,13 +47,14 @@ class InspectOptions:
         str, typer.Option("--task", metavar="NAME", help="Show only the wrong answers to this task.")
     ] = ""
     domains: Annotated[
-        int, typer.Option("--domains", min=1, help="Show this many of the largest domains.")
+        int, typer.Option("--domains", metavar="N", min=1, help="Show this many of the largest domains.")
     ] = 20
     per_domain: Annotated[
         int,
         typer.Option(
             "--per-domain",
             "--documents",
+            metavar="N",
             min=1,
             help="Show this many kept and dropped documents of each domain.",
         ),

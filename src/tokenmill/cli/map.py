@@ -71,10 +71,15 @@ class _Options(CommandSmokeOptions):
     ] = False
     run_dir: Annotated[
         str,
-        typer.Option("--run-dir", help="The run's folder. By default, each command gets its own in runs/."),
+        typer.Option(
+            "--run-dir",
+            metavar="DIR",
+            help="The run's folder. By default, each command gets its own in runs/.",
+        ),
     ] = ""
     batch_size: Annotated[
-        int | None, typer.Option("--batch-size", min=1, help="Number of items that a task takes at a time.")
+        int | None,
+        typer.Option("--batch-size", metavar="N", min=1, help="Number of items that a task takes at a time."),
     ] = None
     code_version: Annotated[
         str,

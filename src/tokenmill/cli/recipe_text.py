@@ -155,7 +155,7 @@ def _describe_options(values: yaml_values.Values) -> list[dict[str, str]]:
             target_keys = _match_keys(standard.keys, keys)
             text = standard.help
             metavar = standard.metavar
-        # Show a default only if all of the option's keys agree on it, and it is a short, telling value.
+        # Show a default only if all of the option's keys agree on it, and it is a short, meaningful value.
         defaults = {key.value or ("" if has_size_input else key.default) for key in target_keys}
         default = defaults.pop() if metavar and len(defaults) == 1 else ""
         is_shown = re.fullmatch(r"[\w.+-]+", default) and default not in ("0", "0.0", "null")
@@ -292,11 +292,11 @@ def print_recipe_help(name: str, command: str) -> None:
     print_heading("Example")
     print_command(about["command"].replace("tokenmill run ", f"tokenmill {command} ", 1), "  ")
     _print_flags(about)
-    config_keys = _list_config_keys(about["file"])
-    if "checkpoint_every_steps" in config_keys:
+    outline = RecipeOutline(yaml_values.load_yaml(about["file"]))
+    if outline.select_jobs("training"):
         print_heading("Training in parts")
         print_rows(_TRAINING_OPTIONS)
-    if "writer.format" in config_keys:
+    if _has_writer(outline):
         print_heading("Result")
         print_rows(_OUTPUT_OPTIONS)
     print_heading("Resources, as in sbatch")
@@ -308,10 +308,10 @@ def print_recipe_help(name: str, command: str) -> None:
     print(f"`tokenmill fields {shlex.quote(name)} JOB` lists every key; each also works as a flag.")
 
 
-def _list_config_keys(url: str) -> set[str]:
-    """Return the keys that the configs of a recipe's jobs have, such as ``writer.format``."""
-    keys = list_recipe_keys(load_schema("recipe"), complete_extended_jobs(yaml_values.load_yaml(url)).mapping)
-    return {key.name.partition(".config.")[2] for key in keys}
+def _has_writer(outline: RecipeOutline) -> bool:
+    """Return whether any job of a recipe has a document writer."""
+    keys = list_recipe_keys(load_schema("recipe"), outline.values.mapping)
+    return any(key.name.endswith(".config.writer.format") for key in keys)
 
 
 def _print_flags(about: Mapping[str, Any]) -> None:

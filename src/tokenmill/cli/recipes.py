@@ -54,7 +54,7 @@ _MAIN_RECIPES = [
     "batch",
     "doctor",
 ]
-"""The recipes that the guide uses, by its names and in listing order. The others are only counted."""
+"""The recipes that the guide uses, as it names them, in listing order. The others are only counted."""
 _NO_STAGE = "Other"
 
 
@@ -149,8 +149,18 @@ def _print_list(rows: Sequence[Mapping[str, str]], show_all: bool) -> None:
             print_heading(stage or _NO_STAGE)
             print_rows([(name.ljust(width), text) for name, text in lines])
     print("\n`tokenmill recipes NAME` shows inputs and jobs; --copy FILE writes a copy.")
-    if not show_all:
+    if show_all:
+        _print_other_names(rows)
+    else:
         print("`tokenmill recipes --all` describes every recipe.")
+
+
+def _print_other_names(rows: Sequence[Mapping[str, str]]) -> None:
+    """Explain the names that only the short list has, such as grpo for verifiable-rewards."""
+    names_by_file = {row["file"]: row["name"] for row in rows}
+    for row in _select_main(rows):
+        if row["name"] not in names_by_file.values():
+            print(f"`{row['name']}` is another name of `{names_by_file[row['file']]}`.")
 
 
 def _select_main(rows: Sequence[Mapping[str, str]]) -> list[Mapping[str, str]]:

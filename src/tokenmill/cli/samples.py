@@ -48,12 +48,20 @@ class SamplesOptions:
         ),
     ] = None
     limit: Annotated[
-        int, typer.Option("--limit", min=0, help="Show this many samples of each step. 0 shows all samples.")
+        int,
+        typer.Option(
+            "--limit", metavar="N", min=0, help="Show this many samples of each step. 0 shows all samples."
+        ),
     ] = 0
-    offset: Annotated[int, typer.Option("--offset", min=0, help="Skip this many samples of each step.")] = 0
+    offset: Annotated[
+        int, typer.Option("--offset", metavar="N", min=0, help="Skip this many samples of each step.")
+    ] = 0
     full: Annotated[bool, typer.Option("--full", help="Print the whole text, as --json does.")] = False
     device: Annotated[
-        str, typer.Option("--device", help="Compute --loss on this device: auto, cpu, cuda or cuda:N.")
+        str,
+        typer.Option(
+            "--device", metavar="NAME", help="Compute --loss on this device: auto, cpu, cuda or cuda:N."
+        ),
     ] = "auto"
     tokenizer: Annotated[
         str,

@@ -58,6 +58,7 @@ class ServerOptions:
         str | None,
         typer.Option(
             "--host",
+            metavar="ADDRESS",
             help=f"Listen on this address, by default {_HOST}. A SLURM job listens on all addresses.",
         ),
     ] = None
@@ -65,6 +66,7 @@ class ServerOptions:
         int | None,
         typer.Option(
             "--port",
+            metavar="PORT",
             min=0,
             max=65535,
             help=f"Listen on this port. 0 picks any free port. The default is {_PORT}, or 0 in a SLURM job.",
@@ -93,7 +95,10 @@ class ServerOptions:
     max_requests: Annotated[
         int,
         typer.Option(
-            "--max-requests", min=1, help="Accept this many requests at once, and refuse further ones."
+            "--max-requests",
+            metavar="N",
+            min=1,
+            help="Accept this many requests at once, and refuse further ones.",
         ),
     ] = 128
     allowed_hosts: Annotated[
@@ -117,6 +122,7 @@ class ServerOptions:
         str | None,
         typer.Option(
             "--system",
+            metavar="TEXT",
             help='Add this system prompt to chats that have none, or "" to add none. The default is the '
             "prompt that the model was trained with.",
         ),

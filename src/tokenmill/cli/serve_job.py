@@ -46,8 +46,12 @@ class JobOptions(SbatchOptions):
             help="Pass slurm to run the server as a SLURM job. By default it runs on this machine.",
         ),
     ] = ""
-    site: Annotated[str, typer.Option("--site", help="Run as a job on the SLURM cluster of this site.")] = ""
-    run_dir: Annotated[str, typer.Option("--run-dir", help="Run folder of the server's job.")] = "runs/serve"
+    site: Annotated[
+        str, typer.Option("--site", metavar="NAME", help="Run as a job on the SLURM cluster of this site.")
+    ] = ""
+    run_dir: Annotated[
+        str, typer.Option("--run-dir", metavar="DIR", help="Run folder of the server's job.")
+    ] = "runs/serve"
     overrides: SetOption = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the job, and submit nothing.")] = False
 

@@ -94,7 +94,7 @@ def status(
     options: StatusOptions,
     output: Output,
 ) -> None:
-    """Show the progress and the present trouble of a run, or list the runs in a folder.
+    """Show the progress and the current problems of a run, or list the runs in a folder.
 
     With --quiet, only the states are printed.
     """
@@ -275,7 +275,7 @@ def _select_trainings(views: list[JobView], sweep: Mapping[str, Any] | None) -> 
 
 
 def _keep_present(events: Mapping[str, Any], job_states: Mapping[str, str], run_state: str) -> dict[str, Any]:
-    """Return the result of ``collect_events`` with only the recent events that may still be a trouble.
+    """Return the result of ``collect_events`` with only the recent events that may still be a problem.
 
     A restart is over once it is recorded. While its cause matters, the job's own message names it.
     """

@@ -59,7 +59,9 @@ class _Options:
     run_dir: Annotated[
         str | None,
         typer.Option(
-            "--run-dir", help="The run's folder. By default, each distinct command gets a folder in runs/."
+            "--run-dir",
+            metavar="DIR",
+            help="The run's folder. By default, each distinct command gets a folder in runs/.",
         ),
     ] = None
     max_restarts: Annotated[

@@ -31,6 +31,7 @@ def ui(
         int | None,
         typer.Option(
             "--port",
+            metavar="PORT",
             min=0,
             max=65535,
             help="Listen on this port of localhost. The default is 8750 if that port is free.",
@@ -40,6 +41,7 @@ def ui(
         list[str] | None,
         typer.Option(
             "--allow-module",
+            metavar="MODULE",
             help="Import this module of custom layers to compute the loss of samples. You can repeat this "
             "option.",
         ),

@@ -179,7 +179,7 @@ def test_replacing_the_schema_comment_keeps_other_lines_with_any_line_ending(end
 @pytest.mark.not_quick
 @pytest.mark.parametrize(("name", "job"), [("sft", "examples"), ("export", "export")])
 def test_documented_defaults_are_those_that_a_recipe_gives_its_job(name, job):
-    [loaded] = [each for each in recipes.load_recipe(name, need_inputs=False).jobs if each.name == job]
+    [loaded] = [found for found in recipes.load_recipe(name, need_inputs=False).jobs if found.name == job]
     written = yaml_values.load_yaml(recipes.find_recipe(name)).mapping
     prefix = f"jobs.{job}.config."
     keys = {key.name.removeprefix(prefix): key for key in list_keys(schemas.load_schema("recipe"), written)}

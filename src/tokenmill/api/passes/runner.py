@@ -98,6 +98,7 @@ class PassOptions:
         typer.Option(
             "--ntasks",
             "--tasks",
+            metavar="N",
             min=0,
             help="Run this many tasks per job. 0 chooses the number by the size of the job.",
         ),

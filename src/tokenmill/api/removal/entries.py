@@ -57,7 +57,8 @@ class RemovalEntries:
         typer.Option("--ids-from", metavar="FILE", help="Read document ids from this file, one per line."),
     ] = None
     reason: Annotated[
-        str, typer.Option("--reason", help="Record this reason, such as the number of a request.")
+        str,
+        typer.Option("--reason", metavar="TEXT", help="Record this reason, such as the number of a request."),
     ] = ""
     tokenizer: Annotated[
         str,
