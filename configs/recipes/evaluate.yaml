@@ -6,7 +6,7 @@
 #
 #     tokenmill run evaluate --model runs/sft --items sample://items
 #
-# The run folder of a training stands for its kept checkpoints and its result.
+# If --model is a training run, its kept checkpoints and its final model are scored.
 #
 # A file whose name begins with a benchmark's holds rows as they were published: hellaswag.validation.jsonl.gz. See
 # `tokenmill evaluate tasks` for their names, and with --row for the prompts.

@@ -221,7 +221,7 @@ def _following_state(folder: JobFolder, queue: QueueAnswer | None, *, is_driven:
 
 
 def _with_last_failure(folder: JobFolder, message: str) -> str:
-    """Append the last failure of a gang to a status message, while that failure is the present trouble."""
+    """Append the last failure of a gang to a status message, until a later attempt has got further."""
     is_gang = folder.record["job"].get("layout") == "gang"
     failure = describe_last_failure(folder.url) if is_gang else ""
     if failure in message or is_overcome(folder.url, folder.read_first_ranks()):

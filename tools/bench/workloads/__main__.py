@@ -1,4 +1,4 @@
-"""Time whole commands beside a peer, or beside tokenmill itself on an easier input.
+"""Compare the time of whole commands with a peer's, or with tokenmill's own on an easier input.
 
     python -m tools.bench.workloads --list
     python -m tools.bench.workloads xlsx 'examples-*' --work .cache/workloads
@@ -114,7 +114,8 @@ def main() -> int:
             size = f"{workload.sizes.large:,} {workload.sizes.unit}"
             print(f"{name:<28}{size:<24}{workload.over:<46}{workload.peer}".rstrip())
         return 0
-    peers = {each.peer: describe_peer(each.peer, options.peers) for each in chosen.values() if each.peer}
+    peer_names = [workload.peer for workload in chosen.values() if workload.peer]
+    peers = {name: describe_peer(name, options.peers) for name in peer_names}
     if not shared_data().is_dir():
         parser.error(f"{shared_data()} is missing; run tools/make_test_data")
     print_versions(*peers.values())

@@ -51,7 +51,8 @@ class Bench:
             if isinstance(value, bool):
                 words.append(f"--{flag}" if value else f"--no-{flag}")
             else:
-                words += [f"--{flag}={item}" for item in (value if isinstance(value, list) else [value])]
+                items = value if isinstance(value, list) else [value]
+                words += [f"--{flag}={item}" for item in items]
         return words
 
     def run(self, recipe: object, **options: Any) -> Usage:
@@ -139,8 +140,9 @@ def measure_workload(name: str, workload: Workload, bench: Bench, *, scale: floa
     large = max(tiny + 1, round(large * scale)) if large > tiny else tiny
     last = [side(bench, tiny) for side in sides]
     outcomes: dict[tuple[int, int], list[Outcome]] = {}
+    timed_sizes = sorted({tiny, large}) if workload.is_marginal else [large]
     for _ in range(num_rounds if scale else 0):
-        for size in sorted({tiny, large}) if workload.is_marginal else [large]:
+        for size in timed_sizes:
             last = [side(bench, size) for side in sides]
             for index, outcome in enumerate(last):
                 outcomes.setdefault((index, size), []).append(outcome)

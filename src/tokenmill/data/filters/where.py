@@ -182,7 +182,7 @@ class Prefilter(Where, takes_batches=True):
     """
 
     def judge(self, document: Document) -> str | None:
-        """Evaluate the condition, if the row has all its columns beside the text."""
+        """Evaluate the condition, if the row has all of the condition's columns and none is a text column."""
         row = RowColumns(document)
         if not all(map(row.has_beside_text, self._columns)):
             return None

@@ -5,8 +5,8 @@ exactly what the model has to generate. They are found by comparing the rendered
 prompt and answer, so the template needs no ``{% generation %}`` blocks. Fine-tuning and multi-turn
 reinforcement learning use this module.
 
-Rendering each turn anew takes a time that is quadratic in the number of turns. So if a template only appends
-(see ``prefixes``), all turns are located in one rendering and one encoding of the conversation.
+Rendering the conversation again for each turn takes quadratic time. So if a template only appends (see
+``prefixes``), all turns are located in one rendering and one encoding of the conversation.
 """
 
 import bisect
