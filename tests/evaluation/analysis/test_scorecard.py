@@ -42,6 +42,15 @@ def test_scorecard_shows_an_lm_eval_group_as_one_benchmark_and_merges_its_warnin
     assert warning.endswith("(also for b, c, d, and 3 more)")
 
 
+def test_models_share_a_warning_only_if_its_counts_are_equal() -> None:
+    warnings = {"a": CUT, "b": CUT.replace("2 of", "3 of"), "c": CUT}
+    models = {
+        model: {"tasks": {"test": task({"exact_match": 0.5}, warnings=[warning])}, "groups": {}}
+        for model, warning in warnings.items()
+    }
+    assert scorecard.warnings_of(models) == [f"a, test: {CUT} (also for c)", f"b, test: {warnings['b']}"]
+
+
 def test_short_summary_leaves_out_only_the_count_that_a_warning_repeats() -> None:
     counts = {"num_answers": 4, "num_truncated_answers": 2, "num_unparsed_answers": 2}
     warned = task({"exact_match": 0.5}, **counts, warnings=[CUT])

@@ -346,3 +346,20 @@ def test_warning_and_count_of_truncated_answers_agree_although_one_of_them_is_ri
     fields = diagnose([{**record, "scores": {"pass_at_1": score}} for score in (0, 0, 1)], {})
     assert fields["num_truncated_answers"] == 3
     assert fields["warnings"][0].startswith("3 of 3 answers were truncated")
+
+
+@pytest.mark.parametrize(
+    ("answers", "reply", "reason", "warning"),
+    [
+        (["billing", "shipping"] * 2, "I am sorry to hear", "length", "are none of the labels"),
+        (["billing", "shipping"] * 2, "Sorry.", "stop", "are none of the labels"),
+        (["billing", "shipping"] * 2, "ship", "length", "Raise writing.max_new_tokens"),
+        (["billing", "shipping"], "I am sorry to hear", "length", "longer than every right answer"),
+        (["7", "8"] * 2, "9", "stop", ""),
+    ],
+)
+def test_warning_asks_for_more_tokens_only_if_they_can_make_a_reply_right(answers, reply, reason, warning):
+    record = {"as_chat": True, "written": [reply], "finish_reasons": [reason]}
+    record |= {"unparsed": [False], "template_mismatch": [False], "scores": {"pass_at_1": 0, "word_f1": 0}}
+    warnings = diagnose([{**record, "answers": [answer]} for answer in answers], {})["warnings"]
+    assert [warning in text for text in warnings] == ([True] if warning else [])

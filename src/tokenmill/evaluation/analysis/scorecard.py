@@ -37,6 +37,7 @@ _OPTIONS = {
         f"benchmarks.chat_template_kwargs={_NO_THINKING}",
         f"--chat-template-kwargs '{_NO_THINKING}'",
     ),
+    "conversations.choose_labels=true": ("benchmarks.choose_labels=true", "--choose-labels"),
     "engine.seq_len": ("benchmarks.context", "--context"),
     "as_chat=true": ("benchmarks.chat=true", "--chat"),
     "as_chat=false": ("benchmarks.chat=false", "--no-chat"),
@@ -426,14 +427,16 @@ def plain(models: Models) -> list[dict[str, Any]]:
 def warnings_of(models: Models, fixes: Fixes = "job") -> list[str]:
     """Return the warnings about generated answers, with option names as ``fixes`` selects.
 
-    Tasks of one benchmark whose warnings have the same cause share a line. If there are many models, the
-    models share a line too.
+    Tasks of one benchmark whose warnings have the same cause share a line. Models share a line too, if there
+    are many or if their warnings are equal.
     """
-    # (model or "", benchmark, cause) -> the (model, warning) pairs that share a line
+    # (what keeps models apart, benchmark, cause) -> the (model, warning) pairs that share a line
     groups: dict[tuple[str, str, str], list[tuple[str, str]]] = {}
     for model, result in models.items():
-        model_key = model if len(models) <= _MAX_WARNED_MODELS else ""
         for benchmark, task, text in _list_task_warnings(result):
+            model_key = text if task == benchmark else model
+            if len(models) > _MAX_WARNED_MODELS:
+                model_key = ""
             label = f"{model}, {task}" if len(models) > 1 else task
             cause = text.split(" answers ", 1)[-1]  # without the counts at the start, which differ by task
             groups.setdefault((model_key, benchmark, cause), []).append((model, f"{label}: {text}"))

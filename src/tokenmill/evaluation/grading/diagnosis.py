@@ -8,10 +8,11 @@ score do not count towards that share.
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill.errors import InputError
+from tokenmill.evaluation.classification import are_labels
 from tokenmill.evaluation.grading.answers import PYTHON, TIMEOUT
 from tokenmill.evaluation.grading.replies import ModelResponse, has_reasoning
 from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
@@ -25,6 +26,9 @@ from tokenmill.tokens.chat.parsing import final_answer
 MIN_WARNING_SHARE = 0.1
 _STRICT = "exact_match_strict"
 _BY_VALUE = "pass_at_1"
+_WORD_F1 = "word_f1"
+"""A score that only the judge ``reply`` gives. That judge compares the whole reply with the right answer."""
+_NUMBER = re.compile(r"-?[0-9.,]+")
 _ASSISTANT = re.compile(r"\s*(?:Sure|Certainly|Of course|Here(?:'s| is))\b")
 """Typical first words of a chat model's reply."""
 _TURN = re.compile(
@@ -37,6 +41,11 @@ _ECHO_CHARS = 40
 """A reply that starts with this many characters of the prompt counts as repeating the question."""
 _CAUSES = {
     "length": "were truncated at the token limit. Raise writing.max_new_tokens",
+    "no label": (
+        "are none of the labels. For a model that has not learned them, name the labels in the prompt, or "
+        "pick the most likely one with conversations.choose_labels=true"
+    ),
+    "too long": ("were truncated, but are already longer than every right answer. Ask for the answer alone"),
     "reasoning": (
         "were truncated within their reasoning. Raise writing.max_new_tokens, sample with "
         "writing.sampling.temperature=0.6 if the reasoning repeats itself, or turn it off with "
@@ -151,8 +160,9 @@ def _cause_warnings(records: Sequence[Record], metric: str, num_answers: int) ->
     """
     counts = Counter[str]()
     causes = Counter[str]()
+    find_mismatch = _build_mismatch_finder(records)
     for record in records:
-        for problems in _list_problems(record):
+        for problems in _list_problems(record, find_mismatch):
             counts.update(problems)
             if record["scores"].get(metric) != 1:
                 causes.update(problems[:1])
@@ -195,13 +205,38 @@ def check_refusals(refused: Sequence[Record], num_problems: int, max_share: floa
         )
 
 
-def _list_problems(record: Record) -> Iterator[list[str]]:
+def _build_mismatch_finder(records: Sequence[Record]) -> Callable[[str, str], str]:
+    """Return a function that says why a reply cannot be right in a task, however many tokens it gets.
+
+    The function takes the reply and its finish reason, and returns a key of ``_CAUSES`` or "". It finds a
+    cause only if the task compares whole replies.
+    """
+    if not all(_WORD_F1 in record["scores"] for record in records):
+        return lambda reply, reason: ""
+    answers = [answer.strip() for record in records for answer in record["answers"]]
+    max_length = max(map(len, answers), default=0)
+    # The results of sums repeat as labels do, but another number is just a wrong answer.
+    has_labels = are_labels(answers) and not all(map(_NUMBER.fullmatch, answers))
+    labels = set(answers) if has_labels else set()
+
+    def find_mismatch(reply: str, reason: str) -> str:
+        is_cut_label = reason != "stop" and any(label.startswith(reply) for label in labels)
+        if labels and reply and reply not in labels and not is_cut_label:
+            return "no label"
+        return "too long" if reason == "length" and len(reply) > max_length else ""
+
+    return find_mismatch
+
+
+def _list_problems(record: Record, find_mismatch: Callable[[str, str], str]) -> Iterator[list[str]]:
     """Yield the problems of each sample of a record, with the likeliest cause of lost points first."""
     keys = ("written", "finish_reasons", "unparsed", "template_mismatch")
     for text, reason, is_unparsed, is_mismatch in zip(*(record[key] for key in keys), strict=True):
         problems = []
         if is_mismatch:
             problems.append("template" if record["as_chat"] else "no template")
+        if mismatch := find_mismatch(final_answer(text).strip(), reason):
+            problems.append(mismatch)
         if reason == "length" and record["as_chat"] and not final_answer(text).strip():
             problems.append("reasoning")
         elif reason != "stop":
