@@ -64,7 +64,11 @@ def test_summary_of_a_recipe_on_documents_fits_one_screen(page, pattern, result)
 def test_summaries_of_sft_and_of_its_sweep_fit_one_screen():
     save_model(Path("tiny"))
     assert "Verdict of sft" in run_example("first-fine-tuning.md", "run sft .*sample://chat", "--steps 2")
-    assert "Sweep of sft" in run_example("fine-tune.md", "--sweep", "--sweep lora.rank=4,8 --lora --steps 2")
+    summary = run_example("fine-tune.md", "--sweep", "--steps 2")
+    assert "Sweep of sft" in summary
+    assert re.search(
+        r"best sft: runs/rates/latest/(.+)/\n.*tokenmill chat runs/rates:\1\.checkpoint\n", summary
+    )
     assert "Sweep of sft" in summarize("status runs/rates")
 
 

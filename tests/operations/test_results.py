@@ -181,6 +181,14 @@ def test_summary_ends_with_one_command_and_names_no_unwritten_file(has_output_fi
     assert command == f"talk to the model: tokenmill chat {tmp_path}"
 
 
+def test_no_command_is_suggested_for_a_model_that_was_only_imported_for_another_job(tmp_path, capsys):
+    imported = {"name": "import-model", "outputs": [{"name": "checkpoint/index.json"}], "is_last": False}
+    answer = {"name": "answer", "outputs": [{"name": "documents/00000.jsonl"}], "is_last": True}
+    (tmp_path / "latest").mkdir()
+    print_next({"totals": {"state": "complete"}, "jobs": [imported, answer]}, str(tmp_path), is_brief=True)
+    assert capsys.readouterr().out.endswith(f"tokenmill inspect {tmp_path}\n")
+
+
 def test_html_results_include_the_heldout_loss_and_model_option_tables_of_training():
     jobs = [{"counters": {}, **job} for job in copy.deepcopy(REPORT["jobs"])]
     titles = ["Held-out loss before and after", "Options of the model of train", "Details"]

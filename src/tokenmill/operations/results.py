@@ -379,32 +379,64 @@ def print_next(
         main_result = _choose_main_result(report, ports) if has_links else ""
         print(f"results: {results_url}/{main_result}")
 
-    if "sweep" in report:  # the usual commands would take the last member, not the best
-        for label, job in list_winners(report["sweep"]):
+    model = run_dir
+    if "sweep" in report:  # the run's own name means its last member, not the best
+        winners = list_winners(report["sweep"])
+        for label, job in winners:
             job_url = storage.join(results_url, job) if has_links else folders_of(run_dir)[job].url
             print(f"{label}: {job_url}/")
-        return
-    commands = _suggest_commands(report, run_dir, ports, is_chat=is_chat, is_tuned=bool(tuning_methods))
+        model = _name_winning_model(run_dir, [job for _, job in winners], ports)
+        if not model:
+            return
+    commands = _suggest_commands(
+        report, run_dir, model, ports, is_chat=is_chat, is_tuned=bool(tuning_methods)
+    )
     if is_brief:
         commands = commands[:1]
     for command in commands:
         print(command)
 
 
+def _name_winning_model(run_dir: str, winners: Sequence[str], ports: Sequence[str]) -> str:
+    """Return the name of the model that the last winner of a sweep has trained, or "" if none has one."""
+    for job in reversed(winners):
+        for port in ("checkpoint", "adapter"):
+            if f"{job}/{port}" in ports:
+                return f"{run_dir}:{job}.{port}"
+    return ""
+
+
 def _suggest_commands(
-    report: Mapping[str, Any], run_dir: str, ports: Sequence[str], *, is_chat: bool, is_tuned: bool
+    report: Mapping[str, Any],
+    run_dir: str,
+    model_name: str,
+    ports: Sequence[str],
+    *,
+    is_chat: bool,
+    is_tuned: bool,
 ) -> list[str]:
-    """Return what to do next with an adapter, a model or documents, the most usual command first."""
-    port_names = {port.partition("/")[2] for port in ports}
+    """Return what to do next with an adapter, a model or documents, the most usual command first.
+
+    ``model_name`` is the run's folder, or for a sweep the name of the winner's model.
+    """
+    # A model that was imported for other jobs, as for batch inference, is not a result of the run.
+    imports = tuple(
+        f"{job['name']}/"
+        for job in report["jobs"]
+        if job["name"].startswith("import-") and not job["is_last"]
+    )
+    port_names = {port.partition("/")[2] for port in ports if not port.startswith(imports)}
     custom_modules = _allowed_modules(run_dir)
-    model = shlex.quote(run_dir)
+    model = shlex.quote(model_name)
     allow_flags = "".join(f" --allow-module {module}" for module in custom_modules)
     if merge_command := merge_command_of_run(run_dir, [port.replace("/", ".") for port in ports]):
-        return [
+        commands = [
             f"export the adapter: tokenmill export {model} FOLDER --format adapter",
             f"talk to the model: tokenmill chat {model}{allow_flags}",
-            f"each command merges the adapter again; to merge it once: {merge_command}",
         ]
+        if "sweep" not in report:  # the command merges the last member
+            commands.append(f"each command merges the adapter again; to merge it once: {merge_command}")
+        return commands
     if "checkpoint" in port_names and (is_chat or "examples" in port_names):
         # With greedy decoding, a small model repeats itself.
         temperature_flag = " --temperature 0.7" if "budget" in report else ""
