@@ -51,6 +51,16 @@ def test_summary_names_the_sources_that_pretraining_has_repeated(summarize):
     assert "Sources that pretraining has repeated: books (12.50 epochs)" in summarize(table)
 
 
+@pytest.mark.parametrize(("term", "is_shown"), [(0.5, False), (0.25, True)])
+def test_summary_shows_the_only_term_of_a_reward_only_if_it_differs(summarize, term, is_shown):
+    table = {"kind": "table", "title": "Before and after last", "columns": ["metric", "after"]}
+    table["rows"] = [["held-out reward", 0.5], ["held-out reward/number", term]]
+    job = {**REPORT["jobs"][0], "counters": {}, "is_last": True, "figures": [table]}
+    text = summarize(jobs=[job])
+    assert "held-out reward " in text
+    assert ("reward/number" in text) == is_shown
+
+
 def test_warning_of_several_jobs_is_printed_once(summarize):
     recorded = Report()
     recorded.warn("Data", "Add rows.")

@@ -142,7 +142,7 @@ def run(config: ComparisonConfig, task: Task) -> None:
         _report_terms(task, rows)
         task.report.note(
             "About the comparison",
-            f"The comparison samples new answers, {config.num_samples} for each prompt at temperature "
+            f"It samples new answers, {config.num_samples} for each prompt at temperature "
             f"{config.temperature:g}, so its rewards differ from those in a training run's verdict.",
         )
     else:
@@ -336,7 +336,7 @@ def _cells(row: Mapping[str, Any]) -> list[str]:
         _format_interval(row["reward"]),
         f"{100 * row['win_rate']['mean']:.0f} ± {100 * row['win_rate']['margin']:.0f}",
         " ".join(f"{100 * rate:.0f}" for rate in row["win_rate_by_seed"]),
-        f"{row['kl']:.1f}",
+        f"{row['kl']:z.1f}",
         f"{row['length']:.0f}",
         *costs,
         str(row["num_prompts"]),

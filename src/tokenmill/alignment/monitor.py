@@ -36,7 +36,7 @@ _MAX_ERROR_KINDS = 5
 _WARNINGS = {
     "skipped": "an update was skipped: loss or gradient is not finite",
     "unscored_prompts": "prompts were skipped because one of their answers had no reward",
-    "flat": "all rewards were equal",
+    "flat": "all rewards were equal, which teaches nothing; use prompts that the model sometimes gets right",
     "missing_prompts": "dynamic sampling found too few prompts with different rewards",
     "masked_answers": "answers were cut off, and were masked out of the loss",
     "unfinished_reasoning": "answers ended before their reasoning was finished",

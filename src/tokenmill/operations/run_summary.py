@@ -38,7 +38,6 @@ _MAX_WARNINGS = 12
 _MAX_TEXT_CHARS = 180
 _BACKGROUND_TITLES = (
     "Training of ",
-    "About the comparison",
     "Duplicates side by side",
     "Items and documents side by side",
     results.TASKS_TITLE,
@@ -47,6 +46,7 @@ _BACKGROUND_TITLES = (
 """Title prefixes of the results that repeat or explain another result."""
 _STATISTICS_TITLES = ("All documents", "Means by ", "Sample of the statistics")
 """Title prefixes of a corpus's statistics, which are the result only of a run that drops no documents."""
+_REWARD_ROW = "held-out reward"
 _ROUTINE_COUNTS = ("type_warcinfo", "type_request", "type_metadata", "pdf_running_lines_removed")
 """Counts that are no loss and need no action, so that only the report has them.
 
@@ -73,7 +73,7 @@ def print_summary(report: Mapping[str, Any]) -> None:
     if not any(table["title"].startswith(results.SCORE_TITLES) for table in shown):
         results.print_losses(results.choose_losses(figures, report), has_final=False)
     for table in shown:
-        results.print_figure(table)
+        results.print_figure(_drop_only_reward_term(table))
     if "sweep" in report:
         print_sweep(report["sweep"])
     for figure in figures:
@@ -120,6 +120,14 @@ def _split_tables(tables: Sequence[_Figure], num_shown: int) -> tuple[list[_Figu
     others = [table for table in tables if table not in scorecard]
     num_others = max(0, num_shown - 1 if scorecard else num_shown)
     return [*scorecard, *others[:num_others]], others[num_others:]
+
+
+def _drop_only_reward_term(table: _Figure) -> _Figure:
+    """Leave out the row of a reward's term if it only repeats the row of the whole reward."""
+    terms = [row for row in table["rows"] if str(row[0]).startswith(f"{_REWARD_ROW}/")]
+    if len(terms) == 1 and [_REWARD_ROW, *terms[0][1:]] in table["rows"]:
+        return {**table, "rows": [row for row in table["rows"] if row not in terms]}
+    return table
 
 
 def _print_documents(report: Mapping[str, Any], num_free_tables: int) -> int:
