@@ -60,6 +60,13 @@ def test_short_summary_leaves_out_only_the_count_that_a_warning_repeats() -> Non
     assert counts_of(shortened, "group") == "2 truncated, 2 unparsed of 4"
 
 
+def test_short_summary_does_not_count_truncated_answers_that_are_no_labels() -> None:
+    warning = "4 of 4 answers are none of the labels."
+    warned = task({"exact_match": 0}, num_answers=4, num_truncated_answers=2, warnings=[warning])
+    shortened = shorten_results({"m": {"tasks": {"test": warned}, "groups": {}}})["m"]
+    assert counts_of(shortened, "test") == ""
+
+
 def test_leaderboard_ranks_the_core_benchmark_by_centered_accuracy() -> None:
     def result(accuracy, centered):
         group = {"members": ["core_piqa"], "metrics": {}, "score": score(centered), "baselines": "2"}

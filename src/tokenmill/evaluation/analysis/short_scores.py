@@ -10,6 +10,7 @@ _STRING_METRICS = ("exact_match_strict", "exact_match_flexible")
 _WORD_F1 = "word_f1"
 _WARNING_BY_COUNT = {"num_truncated_answers": "were truncated", "num_unparsed_answers": "could not be parsed"}
 """The words that follow "N of M answers" in the warning about each count (see ``grading.diagnosis``)."""
+_NO_LABEL_WARNING = "answers are none of the labels"
 
 
 def shorten_results(models: Models) -> Models:
@@ -39,6 +40,9 @@ def _shorten_task(name: str, task: Result, models: Models) -> Result:
         repeat = f"{task.get(key)} of {task.get('num_answers')} answers {words}"
         if any(warning.startswith(repeat) for warning in task.get("warnings", ())):
             del shortened[key]
+    # A reply that is no label is wrong whether or not it was truncated.
+    if any(_NO_LABEL_WARNING in warning for warning in task.get("warnings", ())):
+        shortened.pop("num_truncated_answers", None)
     return shortened
 
 
