@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tokenmill.base import system
+from tokenmill.base.environment import count_free_cores
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.hardware import DEFAULT_GPU
@@ -24,7 +24,10 @@ class BudgetConfig:
     hardware: str = ""
     """The GPU model: a hardware file, or a name in configs/hardware. Empty: the site's GPUs, or h100."""
     cpus: int = 0
-    """The number of cores for the whole run. 0: eight per GPU, or this machine's cores without GPUs."""
+    """The number of cores for the whole run.
+
+    0: eight per GPU, or without GPUs this machine's cores, up to ``OMP_NUM_THREADS``.
+    """
     text_tokens: float = added(0.0)
     """The tokens in all documents after filtering. 0: estimate them from the files' names and sizes."""
 
@@ -64,7 +67,7 @@ class BudgetConfig:
     @property
     def num_cpus(self) -> int:
         """The number of cores for the run, with the default applied."""
-        return self.cpus or _CPUS_PER_GPU * self.gpus or system.count_cores()
+        return self.cpus or _CPUS_PER_GPU * self.gpus or count_free_cores()
 
     @property
     def gpu_kind(self) -> str:

@@ -7,11 +7,13 @@ a custom entry that declares one of these roles.
 
 import dataclasses
 import math
+import re
 import typing
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from tokenmill.base import system
 from tokenmill.config.values import Place, build, load_entry, plain
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.suites import SUITES
@@ -30,6 +32,7 @@ from tokenmill.run_folder.jobs.workload import workload_of
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.run_folder.listing.file_types import InputKind
 from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.reading import read_run
 from tokenmill.run_folder.reporting import units
 from tokenmill.tokens.usual_sizes import COMPRESSED_BYTES_PER_TOKEN
 
@@ -83,6 +86,8 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
     """
     place = draft.place
     budget = build(BudgetConfig, draft.budget or {}, place.at("budget"))
+    if draft.begun_run and not budget.cpus and not budget.gpus:
+        budget = replace(budget, cpus=_read_recorded_cores(draft.begun_run))
     if draft.need_inputs and not draft.inputs.get(_PREFERENCES):
         draft = _without_preferences(draft)
     roles = {name: _role(draft, name) for name in draft.jobs}
@@ -146,6 +151,17 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
 def _describe_machine(budget: BudgetConfig) -> str:
     cores = "1 core" if budget.num_cpus == 1 else f"{budget.num_cpus} cores"
     return f"{budget.gpus} {budget.gpu_kind} and {cores}" if budget.gpus else cores
+
+
+def _read_recorded_cores(run_url: str) -> int:
+    """Return the cores for which a run on CPUs was sized, or 0 if this machine has fewer.
+
+    Job identities depend on the cores, so another ``OMP_NUM_THREADS`` would otherwise restart the jobs.
+    """
+    recorded = read_run(run_url)["recipe"].get("budget") or {}
+    match = re.fullmatch(r"(\d+) cores?", recorded.get("machine", ""))  # as _describe_machine writes it
+    num_cores = int(match[1]) if match else 0
+    return num_cores if num_cores <= system.count_cores() else 0
 
 
 def _role(draft: RecipeDraft, job: str) -> str:
