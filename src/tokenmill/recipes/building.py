@@ -7,7 +7,7 @@ every config is built here, so that a typo in the last job stops the run before 
 import dataclasses
 import importlib.util
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -63,10 +63,13 @@ def build_recipe(draft: RecipeDraft) -> Recipe:
     if draft.need_inputs:
         for item in checked.values():
             check_files(item.config, item.place.at("config"))
+    jobs = [
+        _limit_shards(item.job, _count_input_items(item, checked, inputs, draft)) for item in checked.values()
+    ]
     return Recipe(
         name=draft.name,
         inputs=inputs,
-        jobs=tuple(item.job for item in checked.values()),
+        jobs=tuple(jobs),
         secrets=draft.secrets,
         results=finder.results,
         budget=draft.budget_split,
@@ -182,8 +185,7 @@ def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
     job = leave_open(job, job.workload or workload_of(function, built), written_keys)
     # Some configs list the items that the shards divide among them, such as prompts.
     num_items = built.count_items() if job.kind.is_built_in and hasattr(built, "count_items") else 0
-    if job.sharding.mode == "count" and 0 < num_items < job.sharding.count:
-        job = replace(job, workload=replace(job.workload or Workload(), num_items=num_items))
+    job = _limit_shards(job, num_items)
     # Tensor and expert parallel groups communicate at every layer, so each group should share a node.
     groups = getattr(getattr(built, "parallel", None), "node_groups", ())
     if groups and job.layout == "gang" and "node_groups" not in written_keys:
@@ -195,6 +197,34 @@ def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
     if job.kind.role == "script" and not expects_restarts and "max_attempts" not in written_keys:
         job = replace(job, resources=replace(job.resources, max_attempts=1))
     return _CheckedJob(job=job, config=built, ports=ports, place=place)
+
+
+def _count_input_items(
+    checked: _CheckedJob,
+    jobs: Mapping[str, _CheckedJob],
+    inputs: Mapping[str, Sequence[str]],
+    draft: RecipeDraft,
+) -> int:
+    """Return the number of items that a job's shards take from an input, or 0 if it is not known yet."""
+    job = checked.job
+    if not job.kind.is_built_in:
+        return 0
+    # A swarm trains the runs of a design, whose number follows from the config of the job that writes it.
+    designer = jobs.get(job.inputs.get("design", "").partition(".")[0])
+    if designer and designer.job.kind.is_built_in and hasattr(designer.config, "count_runs"):
+        return int(designer.config.count_runs())
+    # A folder of lm-eval's requests states its number of items.
+    folders = inputs.get(job.inputs.get("requests", ""), ())
+    if len(folders) == 1 and hasattr(checked.config, "count_stored_items") and draft.may_read(folders[0]):
+        return int(checked.config.count_stored_items(folders[0]))
+    return 0
+
+
+def _limit_shards(job: Job, num_items: int) -> Job:
+    """Return the job with at most one shard per item, and with the same identity. 0 items means unknown."""
+    if job.sharding.mode == "count" and 0 < num_items < job.sharding.count:
+        return replace(job, workload=replace(job.workload or Workload(), num_items=num_items))
+    return job
 
 
 def _with_node_range(job: Job, config: Any, *, is_multiple_written: bool) -> Job:

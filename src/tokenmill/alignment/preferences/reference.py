@@ -54,6 +54,11 @@ def run(config: ReferenceConfig, task: Task) -> None:
     """
     with open_session(config, task) as session:
         splits = {split: session.examples(split, "preferences", "labelled") for split in SPLITS}
+        # The examples are counted only now. If there are fewer than shards, the last shards need no model.
+        if task.shard.index >= max(map(len, splits.values())):
+            for split, examples in splits.items():
+                rewrite(session, examples, split, examples.kind, lambda batch, _: batch)
+            return
         model = session.model(Role())
         for split, examples in splits.items():
             with mode_of_split(model, split):

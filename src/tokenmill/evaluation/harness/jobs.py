@@ -54,6 +54,15 @@ class HarnessAnswersConfig(RequestLimits):
     trained_prompt: bool = added(False)
     """Use the system prompt and template options of the model's fine-tuning in chats that have none."""
 
+    def count_stored_items(self, requests_url: str) -> int:
+        """Return the number of items that the job answers from a folder of requests, or 0 if it is none."""
+        url = storage.join(requests_url, folder.MANIFEST)
+        manifest = storage.read_json(url) if storage.exists(url) else {}
+        if manifest.get("version") != folder.VERSION:
+            return 0
+        task_sizes = [task["num_items"] for task in manifest["tasks"].values()]
+        return sum(min(size, self.max_items or size) for size in task_sizes)
+
 
 @dataclass(frozen=True, kw_only=True)
 class HarnessScoresConfig(RequestLimits):

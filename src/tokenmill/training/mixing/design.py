@@ -60,6 +60,10 @@ class SwarmDesignConfig:
         check_range(self, "tokens", "num_runs", "seed", at_least=0, finite=True)
         check_range(self, "max_epochs", "flops", "target_tokens", above=0, finite=True)
 
+    def count_runs(self) -> int:
+        """Return the number of runs in the design, or 0 if it depends on the sources."""
+        return self.num_runs
+
     def for_smoke_test(self, request: EstimateRequest) -> Self:
         """Return the options for tiny proxy runs, and for a planned run that the sample can fill."""
         return replace(

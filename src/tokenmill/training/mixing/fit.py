@@ -32,6 +32,8 @@ from tokenmill.training.mixing.regression import (
 _Values = Mapping[str, Any]
 _MIN_R2 = 0.5
 """A mixing law whose R² on held-out runs is below this value gets a warning."""
+_NUM_CANDIDATES = 3
+"""The number of mixtures in the check: the fitted, the natural and the equal shares."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +51,10 @@ class MixtureFitConfig:
     def __post_init__(self) -> None:
         check_range(self, "kl_weight", at_least=0, finite=True)
         check_range(self, "num_seeds", at_least=2)
+
+    def count_runs(self) -> int:
+        """Return the number of runs that check the proposal."""
+        return _NUM_CANDIDATES * self.num_seeds
 
 
 @role("experiment")
