@@ -33,6 +33,8 @@ LAST_QUESTION = (
     "{% set ns.open = false %}{% set ns.at = index %}{% endif %}{% endfor %}"
 )
 PROMPT_IN_LOOP = template().replace("{% endfor %}{% if ", "{% if loop.last and ") + "{% endfor %}"
+COUNT = "{% if 'odd' in m.content %}{% set ns.n = ns.n + 1 %}{% endif %}"
+QUESTIONS = "{% set questions = messages|selectattr('role', 'equalto', 'user')|list %}"
 UNUSUAL = {
     "skips": template(
         "{% if messages[0].role == 'system' %}{% set messages = messages[1:] %}{% endif %}"
@@ -50,7 +52,23 @@ UNUSUAL = {
     "length": template("{{ '!' if messages|length is divisibleby 5 }}"),
     "from the end": template(body="{{ '!' if loop.revindex == 3 }}"),
     "last message": template(ending="{{ '!' if 'odd' in messages[-1].content }}"),
-    "state": template(COUNTER, "{% if 'odd' in m.content %}{% set ns.n = ns.n + 1 %}{% endif %}{{ ns.n }}"),
+    "state": template(COUNTER, COUNT + "{{ ns.n }}"),
+    "state in the ending": template(
+        COUNTER, "{% set ns.n = ns.n + 1 %}", "{{ '!' if ns.n == 5 and add_generation_prompt }}"
+    ),
+    "state under another name": template(
+        COUNTER + "{% set other = ns %}", COUNT.replace("set ns", "set other") + "{{ ns.n }}"
+    ),
+    "iterator as state": template(
+        COUNTER, "{{ ns.n|first if ns.n }}{% set ns.n = ['a', 'b']|map('upper') %}"
+    ),
+    "loop variable in the ending": template(ending="{{ m.role if m and add_generation_prompt }}"),
+    "search that counts": template(
+        COUNTER + "{% for m in messages %}{% set ns.n = ns.n + 1 %}{% if ns.n == 7 %}!{% endif %}{% endfor %}"
+    ),
+    "selection": template(QUESTIONS, "{{ '!' if tools and m == questions[-1] }}"),
+    "size of a selection": template(QUESTIONS, "{{ questions|length }}"),
+    "prompt with reasoning": template().replace("assistant\n", "assistant\n<think>\n"),
     "state in a macro": template(
         COUNTER + "{% macro f() %}{% set ns.n = ns.n + 1 %}{{ ns.n }}{% endmacro %}",
         "{{ f() if 'odd' in m.content }}",
@@ -112,10 +130,18 @@ def test_merged_instructions_do_not_shift_the_answers() -> None:
     assert "".join(map(str, mask)).count("01") == 3
 
 
-@pytest.mark.parametrize("name", ["prompt in the loop", "prompt with a default"])
-def test_older_prompt_forms_need_no_rendering_for_each_turn(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(
+    "name",
+    [
+        "prompt in the loop",
+        "prompt with a default",
+        "prompt with reasoning",
+        "state",
+        "search that counts",
+        "selection",
+    ],
+)
+def test_known_forms_need_no_rendering_for_each_turn(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     chat = Chat((Message("user", "Hi"), Message("assistant", "4")) * 3)
     monkeypatch.delattr(turns, "last_turn")
     [(_, mask)] = learn(chat_tokenizer(SOURCES[name]), chat)

@@ -3,13 +3,16 @@
 Most templates have three parts::
 
     head                                  reads the first few messages, and may search the others
-    {% for message in messages %}body     keeps no state, and looks at most one message ahead
+    {% for message in messages %}body     looks at most one message ahead
     ending                                alone reads ``add_generation_prompt``
 
 The text of the first n messages is then the head, the bodies of n - 1 messages, the body of message n as it
 is when no message follows, and the ending. The rewritten template writes all these *pieces*::
 
-    head │ body 1 │ body 1 if last │ body 2 │ body 2 if last │ … │ ending of a prompt │ other ending
+    head │ body 1 if last │ ending of a prompt │ other ending │ body 1 │ body 2 if last │ …
+
+A body may keep *state* in a namespace of the head, as DeepSeek's does to tell whether a tool has answered.
+The state is saved before "body if last", and restored after the endings.
 
 This form is checked on the template's syntax tree, and not tried on sample conversations, so no content can
 break it. Every use of the messages and of ``loop`` must be one that this module knows. What depends on the
@@ -17,9 +20,11 @@ conversation is checked while it is rendered:
 
 - A *search* is a loop over the messages in the head. Qwen3 has one for the last question. It reports each
   message that it acts on. The pieces hold only for prefixes with all those.
-- The rendering fails if a body changes state, as Qwen's does when it numbers an image.
+- The rendering fails if a body sets the state to anything but a number, a string or none. It also fails if
+  the state is changed in a macro, in the ending or under another name.
 """
 
+import functools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -28,9 +33,11 @@ from jinja2 import nodes
 
 _IS_PROMPT = "add_generation_prompt"
 _UNDEFINED = "_undefined"
-"""A variable that has no value. Calling it makes the rendering fail."""
+"""A variable that has no value. Calling or indexing it makes the rendering fail."""
 _BACKWARD_ATTRIBUTES = ("index", "index0", "first", "previtem", "cycle")
 """The attributes of ``loop`` that do not depend on later messages."""
+_PLAIN_TESTS = ("number", "string", "none")
+"""Jinja's tests for the values that reading cannot change, unlike an iterator."""
 _STATEFUL_GLOBALS = ("cycler", "joiner", "lipsum")
 _LAZY_FILTERS = (
     "batch", "items", "map", "reject", "rejectattr", "reverse", "select", "selectattr", "slice", "unique",
@@ -65,11 +72,16 @@ def rewrite_template(tree: Any, mark: str, report: str) -> int | None:
         _check_no_hidden_state(tree, head)
         for search in list(_find(head, nodes.For)):
             uses.allow_search(search, tree, report)
+        uses.allow_selections(head, tree)
         head += uses.allow_defaults(head)
         uses.check(head)
         uses.check(ending, is_ending=True)
-        bodies = [nodes.Scope(uses.copy_body(loop, is_last=is_last)) for is_last in (False, True)]
+        body = nodes.Scope(uses.copy_body(loop, is_last=False))
+        last_body = nodes.Scope(uses.copy_body(loop, is_last=True))
     except _UnknownFormError:
+        return None
+    # The endings move into the loop, where these variables would have other values.
+    if not _count_uses(ending).keys().isdisjoint(["loop", *_count_uses([loop.target], "store")]):
         return None
 
     # Each copy has its own scope, so that it does not see the variables that the other one sets.
@@ -77,10 +89,12 @@ def rewrite_template(tree: Any, mark: str, report: str) -> int | None:
         nodes.With([nodes.Name(_IS_PROMPT, "param")], [nodes.Const(is_prompt)], _copy(ending))
         for is_prompt in (True, False)
     ]
-    _forbid_shared_state(tree, head, [*bodies, *endings])
+    state = _guard_state(tree, head, [body, last_body], endings)
+    save, check, restore = _save_state(state)
     separator = nodes.Output([nodes.TemplateData(mark)])
-    loop.body = [separator, bodies[0], separator, bodies[1]]
-    tree.body = [*head, loop, separator, endings[0], separator, endings[1]]
+    if_last = [separator, last_body, *check, separator, endings[0], separator, endings[1]]
+    loop.body = [*save, *if_last, *restore, separator, body, *check]
+    tree.body = [*head, loop]
     tree.set_lineno(1)
     return uses.num_skipped + uses.num_read
 
@@ -147,10 +161,24 @@ class _MessageUses:
         if has_other_loop_use or search.test or search.else_ or search.recursive:
             raise _UnknownFormError
         self._allowed += [search.iter, *positions]
-        if _has_result(search, tree):
-            name = f"_num_later_{len(self._allowed)}"  # a search within a search needs another name
-            _insert_before([search], _is_action, _call(report, nodes.Name(name, "load")))
-            search.body.insert(0, nodes.Assign(nodes.Name(name, "store"), num_later))
+        name = f"_num_later_{len(self._allowed)}"  # a search within a search needs another name
+        _make_report(search, tree, _call(report, nodes.Name(name, "load")))
+        search.body.insert(0, nodes.Assign(nodes.Name(name, "store"), num_later))
+
+    def allow_selections(self, head: Sequence[Any], tree: Any) -> None:
+        """Allow ``found = messages|selectattr("role", "equalto", "user")|list``, as long as it is not read.
+
+        Mistral's templates read ``found[-1]`` only if there are tools. That will make the rendering fail.
+        """
+        uses = _count_uses([tree])
+        indexed = [item.node for item in tree.find_all(nodes.Getitem)]
+        for assignment in _find(head, nodes.Assign):
+            match assignment:
+                case nodes.Assign(
+                    target=nodes.Name(name=name),
+                    node=nodes.Filter(name="list", node=nodes.Filter(name="selectattr") as selection),
+                ) if self._is_selection(selection) and indexed.count(nodes.Name(name, "load")) == uses[name]:
+                    assignment.node = nodes.Name(_UNDEFINED, "load")
 
     def allow_defaults(self, head: Sequence[Any]) -> list[Any]:
         """Allow ``namespace(found=messages|length - 1)`` in the head, if a search then replaces the value.
@@ -165,8 +193,7 @@ class _MessageUses:
                 if keyword.value in defaults and keyword.key not in read_attributes:
                     keyword.value = nodes.Name(_UNDEFINED, "load")
                     value = nodes.Getattr(nodes.Name(assignment.target.name, "load"), keyword.key, "load")
-                    is_missing = nodes.Test(value, "undefined", [], [], None, None)
-                    guards.append(nodes.If(is_missing, [nodes.ExprStmt(_call(_UNDEFINED))], [], []))
+                    guards.append(_fail_if(_test(value, "undefined")))
         return guards
 
     def copy_body(self, loop: Any, *, is_last: bool) -> list[Any]:
@@ -203,6 +230,12 @@ class _MessageUses:
     def _is_list(self, node: Any) -> bool:
         return isinstance(node, nodes.Name) and node.name in self._lists
 
+    def _is_selection(self, selection: Any) -> bool:
+        match selection.args:
+            case [nodes.Const(value="role"), nodes.Const(value="equalto"), nodes.Const()]:
+                return self._is_list(selection.node)
+        return False
+
     def _count_skipped(self, node: Any) -> int | None:
         """Return 0 for ``messages``, n for ``messages[n:]``, and None for any other expression."""
         match node:
@@ -230,7 +263,7 @@ class _MessageUses:
 
 def _is_prompt_default(statement: Any) -> bool:
     """Return whether a statement runs only if ``add_generation_prompt`` is undefined, which it never is."""
-    is_defined = nodes.Test(nodes.Name(_IS_PROMPT, "load"), "defined", [], [], None, None)
+    is_defined = _test(nodes.Name(_IS_PROMPT, "load"), "defined")
     match statement:
         case nodes.If(test=nodes.Not(node=test), elif_=[], else_=[]):
             return bool(test == is_defined)
@@ -265,30 +298,57 @@ def _check_no_hidden_state(tree: Any, head: Sequence[Any]) -> None:
             raise _UnknownFormError
 
 
-def _forbid_shared_state(tree: Any, head: Sequence[Any], later_parts: Sequence[Any]) -> None:
-    """Make the later parts and the macros fail if they change a namespace that may be the head's."""
+def _guard_state(
+    tree: Any, head: Sequence[Any], bodies: Sequence[Any], endings: Sequence[Any]
+) -> set[tuple[str, str]]:
+    """Return the state that the bodies change, as pairs of a namespace's name and an attribute.
+
+    Any other change to a namespace that may be the head's will make the rendering fail.
+    """
     macros = list(_find(head, nodes.Macro))
     set_in_head = _count_uses(head, "store") - _count_uses(macros, "store")
-    local_names = _list_namespaces(tree) - set_in_head.keys()
+    namespaces = _list_namespaces(tree)
+    local_names = namespaces - set_in_head.keys()
+    state_names = namespaces & {statement.target.name for statement in head if _makes_namespace(statement)}
 
-    def changes_shared(statement: Any) -> bool:
-        return not _list_changed(statement) <= local_names
+    def allow_only(names: set[str], roots: Sequence[Any]) -> None:
+        _insert_before(roots, lambda statement: not _list_changed(statement) <= names, _call(_UNDEFINED))
 
-    _insert_before([*macros, *later_parts], changes_shared, _call(_UNDEFINED))
+    allow_only(local_names, [*macros, *endings])
+    allow_only(local_names | state_names, bodies)
+    return {(target.name, target.attr) for target in _find(bodies, nodes.NSRef) if target.name in state_names}
 
 
-def _has_result(search: Any, tree: Any) -> bool:
-    """Return whether a search writes text, or changes a namespace that other code may read."""
+def _save_state(state: set[tuple[str, str]]) -> tuple[list[Any], list[Any], list[Any]]:
+    """Return the statements that save the state, that check its new values, and that restore it."""
+    save, check, restore = [], [], []
+    for number, (name, attribute) in enumerate(sorted(state)):
+        value = nodes.Getattr(nodes.Name(name, "load"), attribute, "load")
+        saved = nodes.Name(f"_saved_{number}", "load")
+        tests = [_test(value, "sameas", saved), *(_test(value, test) for test in _PLAIN_TESTS)]
+        save.append(nodes.Assign(nodes.Name(saved.name, "store"), value))
+        save.append(_fail_if(_test(saved, "undefined")))  # an attribute cannot be removed again
+        check.append(_fail_if(nodes.Not(functools.reduce(nodes.Or, tests))))
+        restore.append(nodes.Assign(nodes.NSRef(name, attribute), saved))
+    return save, check, restore
+
+
+def _make_report(search: Any, tree: Any, call: Any) -> None:
+    """Insert a call before each statement of a search that has an effect beyond the current message."""
     read_elsewhere = _count_uses([tree]) - _count_uses([search])
     unread = _list_namespaces(tree) - read_elsewhere.keys()
-    return bool(search.find(nodes.Output)) or any(
-        reference.name not in unread for reference in search.find_all(nodes.NSRef)
-    )
+    changed = {target.name for target in search.find_all(nodes.NSRef)}
+    if changed <= unread and not search.find(nodes.Output):
+        return
+    # A search that runs once and forwards begins alike in every prefix, so what only it reads has no effect.
+    # Mistral's counts the messages in this way, to check that the roles alternate.
+    is_single_pass = isinstance(search.iter, nodes.Name) and any(search is node for node in tree.body)
+    ignored = unread if is_single_pass else set()
 
+    def is_action(statement: Any) -> bool:
+        return isinstance(statement, nodes.Output | nodes.Break) or not _list_changed(statement) <= ignored
 
-def _is_action(statement: Any) -> bool:
-    """Return whether a statement of a search has an effect beyond the current message."""
-    return isinstance(statement, nodes.Output | nodes.Break) or bool(_list_changed(statement))
+    _insert_before([search], is_action, call)
 
 
 def _list_changed(statement: Any) -> set[str]:
@@ -357,6 +417,15 @@ def _neighbour(items: Any, operator: Any) -> Any:
 def _last_index(items: Any) -> Any:
     """Return the expression ``items|length - 1``."""
     return nodes.Sub(nodes.Filter(items, "length", [], [], None, None), nodes.Const(1))
+
+
+def _test(value: Any, name: str, *arguments: Any) -> Any:
+    """Return the expression ``value is name(arguments)``."""
+    return nodes.Test(value, name, list(arguments), [], None, None)
+
+
+def _fail_if(condition: Any) -> Any:
+    return nodes.If(condition, [nodes.ExprStmt(_call(_UNDEFINED))], [], [])
 
 
 def _call(name: str, *arguments: Any) -> Any:

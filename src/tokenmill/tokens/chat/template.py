@@ -47,9 +47,11 @@ class Prefixes:
     """
 
     def __init__(self, pieces: Sequence[str], num_messages: int, min_messages: int) -> None:
-        head, *bodies, self._prompt_ending, self._finished_ending = pieces
-        usual_bodies = bodies[0::2]
-        self._last_bodies = bodies[1::2]
+        head = pieces[0]
+        self._last_bodies = pieces[1::4]
+        self._prompt_endings = pieces[2::4]
+        self._finished_endings = pieces[3::4]
+        usual_bodies = pieces[4::4]
         self.text = head + "".join(usual_bodies)
         self._starts = list(itertools.accumulate(map(len, usual_bodies), initial=len(head)))
         self._num_in_head = num_messages - len(usual_bodies)
@@ -63,8 +65,8 @@ class Prefixes:
         if count < self._min_messages:
             return None
         index = count - 1 - self._num_in_head
-        ending = self._prompt_ending if is_prompt else self._finished_ending
-        return self._starts[index], self._last_bodies[index] + ending
+        endings = self._prompt_endings if is_prompt else self._finished_endings
+        return self._starts[index], self._last_bodies[index] + endings[index]
 
 
 class ChatEncoder:
@@ -323,6 +325,8 @@ def _make_environment() -> Any:
     def to_json(value: Any, *, ensure_ascii: bool = False, **options: Any) -> str:
         return json.dumps(value, ensure_ascii=ensure_ascii, **options)  # Jinja's tojson would escape HTML
 
+    is_safe: dict[tuple[type, str], bool] = {}
+
     class Sandbox(jinja2.sandbox.ImmutableSandboxedEnvironment):
         """Gives the results of its base class, faster."""
 
@@ -331,6 +335,13 @@ def _make_environment() -> Any:
             if type(obj) is not dict or attribute in _DICT_ATTRIBUTES:
                 return super().getattr(obj, attribute)
             return obj[attribute] if attribute in obj else self.undefined(obj=obj, name=attribute)
+
+        def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
+            """Cache the base class's slow answer, which depends only on the object's type and the name."""
+            key = (type(obj), attr)
+            if key not in is_safe:
+                is_safe[key] = super().is_safe_attribute(obj, attr, value)
+            return is_safe[key]
 
         def make_globals(self, d: MutableMapping[str, Any] | None) -> dict[str, Any]:
             """Return a dict, since every rendering copies the globals, which is slow for a ChainMap."""

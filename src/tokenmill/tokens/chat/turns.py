@@ -97,12 +97,15 @@ def learned_sequences(
     # Go from the last turn to the first. A turn that is a prefix of a later sequence only extends its mask.
     for index in sorted(places, reverse=True):
         prompt, answer = last_turn(tokenizer, chat.first(index + 1))
-        turn_ids = [*prompt, *answer]
-        mask = next((mask for ids, mask in sequences if ids[: len(turn_ids)] == turn_ids), None)
+        start = len(prompt)
+        end = start + len(answer)
+        # Compare the answer first, because it is short and rules out most sequences.
+        masks = (mask for ids, mask in sequences if ids[start:end] == answer and ids[:start] == prompt)
+        mask = next(masks, None)
         if mask is None:
-            mask = [0] * len(turn_ids)
-            sequences.append((turn_ids, mask))
-        mask[len(prompt) : len(turn_ids)] = [1] * len(answer)
+            mask = [0] * end
+            sequences.append(([*prompt, *answer], mask))
+        mask[start:end] = [1] * len(answer)
     return sequences[::-1]
 
 
@@ -243,13 +246,14 @@ def _locate_turns(
     for place in _keep_rendered_reasoning(encoder, chat, prefixes, places):
         prompt = prefixes.find(place, is_prompt=True)
         finished = prefixes.find(place + 1, is_prompt=False)
-        if prompt is None or finished is None or not text.startswith(prompt[1], prompt[0]):
+        if prompt is None or finished is None:
             continue
-        # Encode the prompt from its last special token on. A token that spans its end belongs to the answer.
-        prompt_end = prompt[0] + len(prompt[1])
-        num_before = bisect.bisect_right(special_ends, prompt_end)
+        # Encode the prompt from the last special token that the text has too. A token that spans the prompt's
+        # end belongs to the answer.
+        shared_end, opening = _compare_prompt(text, *prompt)
+        num_before = bisect.bisect_right(special_ends, shared_end)
         header_index, header_start, _ = specials[num_before - 1] if num_before else (0, 0, 0)
-        header = _encode_header(encoder, text[header_start:prompt_end])
+        header = _encode_header(encoder, text[header_start:shared_end] + opening)
         num_kept = num_shared(header, ids[header_index : header_index + len(header)])
         start = header_index + num_kept
         num_earlier_stops = bisect.bisect_left(stops, start)
@@ -266,6 +270,17 @@ def _locate_turns(
         if stop > start and is_first_stop and answer.startswith(text[offset : end_by_index[stop]]):
             spans[place] = range(start, stop + 1)
     return ids, spans
+
+
+def _compare_prompt(text: str, offset: int, rest: str) -> tuple[int, str]:
+    """Return how many characters the prompt ``text[:offset] + rest`` shares with ``text``, and what follows.
+
+    DeepSeek R1's prompt ends with ``<think>``, which the finished conversation lacks.
+    """
+    if text.startswith(rest, offset):
+        return offset + len(rest), ""
+    length = num_shared(rest, text[offset : offset + len(rest)])
+    return offset + length, rest[length:]
 
 
 @functools.lru_cache(maxsize=8)
