@@ -5,6 +5,7 @@
 Tokenizers:
 
     tokenizer, engine        encode text; ``engine`` is the fast encoder
+    byte_level               the alphabet of byte-level vocabularies, and their fast decoder
     files, special           load a tokenizer from a job's input or a GGUF file; read its special tokens
     prompts, chat            apply chat templates, also to conversations with reasoning and tools
     gguf_*                   convert GGUF tokenizers

@@ -29,6 +29,7 @@ from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
 from tokenmill.storage.git_lfs import refuse_pointer
+from tokenmill.tokens.byte_level import ByteLevelDecoder
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.engine import (
     Encoded,
@@ -414,7 +415,16 @@ class Tokenizer:
 
     def decode(self, ids: Sequence[int], *, skip_special: bool = False) -> str:
         """Decode ids to text. Bytes that are not valid UTF-8 become U+FFFD."""
+        if self._byte_decoders:
+            return self._byte_decoders[skip_special].decode(ids)
         return str(self._tokenizer.decode(list(ids), skip_special_tokens=skip_special))
+
+    @functools.cached_property
+    def _byte_decoders(self) -> dict[bool, ByteLevelDecoder]:
+        """The fast decoder for each value of ``skip_special``. Only byte-level tokenizers have them."""
+        if not isinstance(self._tokenizer.decoder, tokenizers_package().decoders.ByteLevel):
+            return {}
+        return {skip: ByteLevelDecoder(self._tokenizer, skip_special=skip) for skip in (False, True)}
 
     def token(self, token_id: int) -> str:
         """Return the vocabulary entry of an id, or raise ``ConfigError`` if there is none."""

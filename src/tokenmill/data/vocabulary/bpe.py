@@ -20,6 +20,7 @@ import numpy.typing as npt
 from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.vocabulary.bpe_words import Longs, WordCounter
 from tokenmill.data.words.hashes import Bytes
+from tokenmill.tokens.byte_level import BYTE_OF
 from tokenmill.tokens.tokenizer import Tokenizer, TrainOptions, from_merges, train
 
 _SYMBOL, _NEXT, _PREVIOUS, _WORD, _PAIR, _LATER, _EARLIER = range(7)
@@ -38,13 +39,6 @@ A special token that contains this cannot also be learned as a merge.
 # The number of characters, and of merges, between two calls of the caller's ``check``.
 _CHECK_CHARACTERS = 1 << 20
 _CHECK_MERGES = 64
-_PRINTABLE = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
-_BYTE_ORDER = [*_PRINTABLE, *sorted(set(range(256)) - set(_PRINTABLE))]
-"""The bytes in the order of their token ids.
-
-GPT-2 represents a printable byte by itself, and the other bytes by the characters from U+0100 on.
-"""
-_ALPHABET = [*map(chr, _PRINTABLE), *map(chr, range(0x100, 0x200 - len(_PRINTABLE)))]
 
 
 class Corpus(NamedTuple):
@@ -82,7 +76,7 @@ def train_tokenizer(texts: Iterable[str], options: TrainOptions, check: Callable
         chars_since_check += len(text)
     if not num_texts:
         return train((), options=options)  # this raises the error for an empty input
-    tokens = _ALPHABET.copy()
+    tokens = list(BYTE_OF)
     merges = []
     for left, right in find_merges(*counter.words(), options.vocab_size - len(set(options.special_tokens))):
         merges.append((tokens[left], tokens[right]))
@@ -105,7 +99,7 @@ def find_merges(data: Bytes, lengths: Longs, counts: Longs, num_tokens: int) -> 
 
     # Start with one token for each byte, and queue the pairs of bytes by their counts.
     places = np.empty((len(data), 7), np.int32 if len(data) < 1 << 29 else np.int64)
-    token_of_byte = np.argsort(_BYTE_ORDER).astype(np.uint8)
+    token_of_byte = np.argsort(list(BYTE_OF.values())).astype(np.uint8)
     places[:, _SYMBOL] = token_of_byte[data]
     pairs = np.empty((1 << 17, 6), np.int64)
     corpus = Corpus(places, counts, pairs, np.zeros(1, np.int64), np.full((2, num_tokens), -1, np.int64))

@@ -9,16 +9,12 @@ import re
 from collections.abc import Sequence
 
 from tokenmill.inference.generation.decoding import StopCondition
+from tokenmill.tokens.byte_level import BYTE_OF
 from tokenmill.tokens.tokenizer import Tokenizer
 
 _UNFINISHED = "\ufffd"
 """Replacement character, for invalid or incomplete UTF-8."""
 _BYTE_TOKEN = re.compile("<0x([0-9A-Fa-f]{2})>")
-_PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]
-_BYTE_OF = {chr(byte): byte for byte in _PRINTABLE} | {
-    chr(256 + number): byte for number, byte in enumerate(sorted({*range(256)} - {*_PRINTABLE}))
-}
-"""The byte that each character of the byte-level BPE alphabet represents."""
 
 
 def cut_at(text: str, stops: Sequence[str]) -> str:
@@ -46,8 +42,8 @@ def token_bytes(tokenizer: Tokenizer, token: int) -> bytes:
         name = tokenizer.token(token)
         if byte := _BYTE_TOKEN.fullmatch(name):
             return bytes.fromhex(byte[1])
-        if all(letter in _BYTE_OF for letter in name):
-            return bytes(_BYTE_OF[letter] for letter in name)
+        if all(letter in BYTE_OF for letter in name):
+            return bytes(BYTE_OF[letter] for letter in name)
     return text.encode()
 
 

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.tokens.byte_level import BYTE_OF
 from tokenmill.tokens.engine.added_tokens import PREPEND, AddedTokens, list_steps
 from tokenmill.tokens.gguf_sentencepiece import MARK_SPACES, SPACE
 
@@ -29,9 +30,6 @@ _MAX_SEARCHED_WORDS = 1000
 """Maximum number of added words that ``AddedTokens`` searches for. More take longer than ``tokenizers``."""
 _UTF8_BYTES = (*range(0xC0), *range(0xC2, 0xF5))
 """The bytes that occur in valid UTF-8."""
-_PRINTABLE_BYTES = (*range(33, 127), *range(161, 173), *range(174, 256))
-_BYTE_NAMES = frozenset(map(chr, (*_PRINTABLE_BYTES, *range(256, 512 - len(_PRINTABLE_BYTES)))))
-"""The 256 characters that stand for bytes in a byte-level vocabulary."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,10 +126,10 @@ def _translate_byte_level(config: dict[str, Any], backend: Any, added: AddedToke
     separator_id = max([*vocabulary.values(), *tokens], default=0) + 1
     # gigatoken would take an added token such as "  " for the token of the same bytes, here "ĠĠ".
     for token in tokens.values():
-        if not _BYTE_NAMES.issuperset(token.content):
+        if not BYTE_OF.keys() >= set(token.content):
             vocabulary.pop(token.content, None)
 
-    missing_names = sorted(name for name in _BYTE_NAMES if name not in vocabulary)
+    missing_names = sorted(name for name in BYTE_OF if name not in vocabulary)
     missing_bytes = range(separator_id + 1, separator_id + 1 + len(missing_names))
     vocabulary.update(zip(missing_names, missing_bytes, strict=True))
 
