@@ -142,7 +142,7 @@ WORKLOADS = {
     # Users' own data
     "examples-40": compare_examples(40, False, 120, 1.0),
     "examples-40-tools": compare_examples(40, True, 120, 1.0),
-    "examples-2": compare_examples(2, False, 3000, 1.3),
+    "examples-2": compare_examples(2, False, 10_000, 1.3),
     "xlsx": Workload(
         *vary(data.read_table, "xlsx", "csv"), "the same rows as CSV", Sizes(3, 50_000, "rows"), 4, 2),
     "curly-quotes": Workload(
