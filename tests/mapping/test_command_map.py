@@ -68,6 +68,13 @@ def test_map_command_error_has_no_part_of_a_secret_at_which_its_stderr_is_cut():
     assert raised.value.traceback.split() == ["...", "why"]
 
 
+def test_map_command_error_has_no_part_of_a_secret_in_a_long_line_of_its_stderr(monkeypatch):
+    monkeypatch.setenv("LAB_API_KEY", "open the sesame now")
+    printed = run_map('printf "%s%1987s" "$LAB_API_KEY" why >&2; false {}', ":::", "a", code=1).stderr
+    assert "why" in printed
+    assert "sesame" not in printed
+
+
 def test_map_command_stores_large_output_in_a_file_and_detects_damage():
     assert run_map("seq", "50000", "1").stdout.split() == [*map(str, range(1, 50001)), "1"]
     [path] = Path("run/stdout").glob("*/*")

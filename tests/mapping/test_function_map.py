@@ -479,6 +479,18 @@ def test_map_error_has_no_part_of_a_secret_at_which_its_message_is_cut(monkeypat
 
 
 @pytest.mark.not_quick
+def test_map_error_hides_the_secrets_in_the_items_that_it_names(monkeypatch):
+    secret = "made-up-0123456789-made-up-0123456789"
+    monkeypatch.setenv("LAB_API_KEY", secret)
+    items = [{"key": secret}, Path(secret), "https://ann:made-up-password@files.example/a"]
+    with pytest.raises(MapError) as raised:
+        run_map(lambda item: 1 / 0, items)
+    assert "item 0 ({'key': '***'})" in str(raised.value)
+    assert "files.example/a" in str(raised.value)
+    assert "made-up" not in str(raised.value)
+
+
+@pytest.mark.not_quick
 def test_map_error_is_whole_and_hides_a_secret_with_white_space(monkeypatch):
     monkeypatch.setenv("LAB_API_KEY", "open\tsesame  0123")
 

@@ -10,6 +10,7 @@ import operator
 import os
 import reprlib
 import shlex
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -29,11 +30,14 @@ from tokenmill.api.objects.functions import name_function
 from tokenmill.api.options import output_of_function
 from tokenmill.api.running import DriverKeywords, build_placement
 from tokenmill.errors import ConfigError, ItemError, JobError, MapError
+from tokenmill.executors import task_process
 from tokenmill.mapping.records import shorten_line
 from tokenmill.recipes.flags.typed import read_keyword_flags
+from tokenmill.run_folder.secrets.declared import build_redactor, run_redactor
 
 _WHERE = "tokenmill.map"
 _MAX_NAMED = 5
+_MAX_VALUE_CHARACTERS = 80
 
 
 class MapKeywords(DriverKeywords, total=False):
@@ -139,7 +143,7 @@ def _check_arguments(function: object, items: object, batch_size: object) -> Non
             "the second argument is not a collection of items",
             where=f"{_WHERE}, items",
             expected=expected,
-            got=reprlib.repr(items),
+            got=_format_value(items),
         )
     if batch_size is not None and not hasattr(batch_size, "__index__"):
         raise ConfigError(
@@ -181,13 +185,25 @@ def _name_arguments(function: object) -> dict[str, object]:
     return {f"the argument {name}": value for name, value in arguments.items()}
 
 
+def _format_value(value: object, run_dir: str = "") -> str:
+    """Return a short ``repr`` of a value for an error, without the secrets of the environment or the run."""
+    # Leave strings whole until they are redacted, since half of a secret would not be recognized.
+    formatter = reprlib.Repr()
+    formatter.maxstring = sys.maxsize
+    formatter.maxother = sys.maxsize
+    text = formatter.repr(value)
+    redactor = task_process.redactor() | run_redactor(run_dir) | build_redactor([text], {}, ())
+    return shorten_line(redactor.text(text), _MAX_VALUE_CHARACTERS)
+
+
 def _build_error(map_run: MapRun, results: list[Any], failures: list[ItemError]) -> MapError:
     failed = [failure for failure in failures if failure.has_run]
     what = f"{len(failed):,} of {len(results):,} items failed"
     if len(failed) < len(failures):
         what += f", and {len(failures) - len(failed):,} did not finish"
     lines = [
-        f"item {failure.index} ({reprlib.repr(map_run.items[failure.index])}): {shorten_line(failure.what)}"
+        f"item {failure.index} ({_format_value(map_run.items[failure.index], map_run.run_dir)}): "
+        + shorten_line(failure.what)
         for failure in failed[:_MAX_NAMED]
     ]
     error = MapError(

@@ -66,8 +66,8 @@ _setups: list[ChildSetup] = []
 
 
 def current_run_url() -> str:
-    """Return the folder of the current run. Only a function that is being mapped can call this."""
-    return _setups[-1].run_url
+    """Return the run folder of the function that is being mapped, or "" outside a map."""
+    return _setups[-1].run_url if _setups else ""
 
 
 def list_stop_signals() -> set[int]:

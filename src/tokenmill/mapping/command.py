@@ -26,11 +26,14 @@ from tokenmill.mapping.placeholders import CommandTemplate
 from tokenmill.mapping.records import STDOUT_LABEL
 from tokenmill.mapping.shell_process import run_script
 from tokenmill.mapping.signals import describe_exit
+from tokenmill.run_folder.secrets import Redactor, secret_values
+from tokenmill.run_folder.secrets.declared import run_redactor
 
 WORD_MARK = re.compile(r"\{(TOKENMILL_WORD_\d+)\}")
 """Matches the marker that takes the place of a placeholder in ``ShellCommand.other_words``."""
 _MAX_INLINE_BYTES = 1 << 15  # more stdout goes to a file, since a whole batch's results are held in memory
 _TAIL_BYTES = 2000  # of stderr and stdout that the error of a failed command quotes
+_REDACTED_BYTES = 1 << 16  # of stderr that are kept, so that a secret is still whole when it is redacted
 _SIGNAL_SECONDS = 0.2  # pause after a command has died of a signal
 
 
@@ -166,6 +169,20 @@ def _read_stamps(words: Iterable[str]) -> dict[str, tuple[int, int]]:
     return stamps
 
 
+def _shorten_stderr(stderr: bytes) -> bytes:
+    """Return the end of a long stderr. It is redacted first, since half of a secret is not recognized."""
+    if len(stderr) <= _TAIL_BYTES:
+        return stderr
+    redactor = Redactor(secret_values(variables())) | run_redactor(current_run_url())
+    redacted = os.fsencode(redactor.text(os.fsdecode(stderr)))
+    if len(redacted) <= _TAIL_BYTES:
+        return redacted
+    # Drop the first line, which may be cut. If there is no other line, drop only its first word.
+    tail = redacted[-_TAIL_BYTES - 1 :]
+    separator = b"\n" if b"\n" in tail.rstrip() else None
+    return b"... " + b"".join(tail.split(separator, 1)[1:])
+
+
 class _Capture(contextlib.ExitStack):
     """Captures the output of one command.
 
@@ -198,17 +215,11 @@ class _Capture(contextlib.ExitStack):
 
     def add_stderr(self, data: bytes) -> None:
         sys.stderr.buffer.write(data)
-        # Keep one byte more than is shown, so that ``describe`` can see that the start was cut off.
-        self.stderr = (self.stderr + data)[-_TAIL_BYTES - 1 :]
+        self.stderr = (self.stderr + data)[-_REDACTED_BYTES:]
 
     def describe(self) -> str:
         """Return the end of a failed command's stderr, followed by its stdout or the file that holds it."""
-        tail = self.stderr
-        # Drop the first line, which may be cut. Half of a secret would not be recognized and redacted.
-        # If there is no other line, drop only its first word.
-        if len(tail) > _TAIL_BYTES:
-            separator = b"\n" if b"\n" in tail.rstrip() else None
-            tail = b"... " + b"".join(tail.split(separator, 1)[1:])
+        tail = _shorten_stderr(self.stderr)
         if len(self.stdout) > _TAIL_BYTES:
             with self:  # closes the file again
                 self._spill()
