@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from tokenmill.operations.run_summary import print_summary
+from tokenmill.operations.tables import print_funnel
 from tokenmill.run_folder.reporting.telemetry import Report
 
 REPORT = json.loads((Path(__file__).parents[1] / "executors/golden/quickstart_report.json").read_text())
@@ -42,6 +43,20 @@ def test_summary_counts_every_loss_although_other_results_fill_its_tables(summar
     assert "Rows of last: 7 kept, 3 too_long\n" in text
     assert "Input records of read: 9 unreadable: json; 2 passed over: empty; 5 odd, but read:" in text
     assert "pdf_partly_scanned\n" in text
+
+
+def test_summary_counts_input_files_in_one_line_and_only_if_some_were_skipped(summarize):
+    files = {"kind": "bars", "title": "Input files by type", "rows": [[".csv: read", 2], [".txt: read", 1]]}
+    assert "Files of" not in summarize(files)
+    files["rows"].append([".png: skipped, images", 4])
+    assert "Files of last, read: 2 .csv, 1 .txt; skipped, images: 4 .png\n" in summarize(files)
+
+
+@pytest.mark.parametrize(("num_kept", "line"), [(85, "-1  fifth"), (84, "-2  for other reasons")])
+def test_funnel_names_the_last_reason_instead_of_other_reasons(capsys, num_kept, line):
+    dropped = [["first", 5], ["second", 4], ["third", 3], ["fourth", 2], ["fifth", 1]]
+    print_funnel([{"name": "clean", "documents_in": 100, "documents": num_kept, "dropped": dropped}])
+    assert line in capsys.readouterr().out.splitlines()[-1]
 
 
 def test_summary_names_the_sources_that_pretraining_has_repeated(summarize):

@@ -324,9 +324,12 @@ def build_repetition_table(report: Mapping[str, Any]) -> dict[str, Any]:
     return {"title": "Sources that pretraining has repeated", "columns": columns, "rows": rows}
 
 
-def print_skipped(job: Mapping[str, Any]) -> None:
-    """Print the numbers of files and documents that a job has skipped, and name the first ones."""
-    for line in format_files(job):
+def print_skipped(job: Mapping[str, Any], *, with_types: bool = True) -> None:
+    """Print the numbers of files and documents that a job has skipped, and name the first ones.
+
+    ``with_types`` adds a table of the job's input files by outcome and type.
+    """
+    for line in format_files(job, with_types=with_types):
         print(line)
     rows = [row for figure in job["figures"] if figure["title"] == SKIPPED_TITLE for row in figure["rows"]]
     if not rows:

@@ -14,6 +14,7 @@ from tokenmill.operations import results
 from tokenmill.operations.language_loss import language_loss_figures
 from tokenmill.operations.language_warnings import language_warnings
 from tokenmill.operations.report_sections.consent import SIGNALS, consent_figures, count_dropped
+from tokenmill.operations.report_sections.files import describe_skipped_types
 from tokenmill.operations.report_sections.run_warnings import list_job_warnings
 from tokenmill.operations.sources import group_by_last_job, has_lost_most
 from tokenmill.operations.sweep import print_sweep
@@ -83,6 +84,7 @@ def print_summary(report: Mapping[str, Any]) -> None:
             _print_first_text(figure)
 
     lines = [*_count_tokens(report), *_list_repeated_sources(report), *_list_notes(figures, report)]
+    lines += filter(None, map(describe_skipped_types, report["jobs"]))
     lines += _list_faulty_records(report["reading"])
     if left_out:
         lines.append(f"The report also has: {'; '.join(dict.fromkeys(table['title'] for table in left_out))}")
@@ -249,7 +251,7 @@ def _print_warnings(report: Mapping[str, Any]) -> None:
         lines.append(f"and {len(warnings) - _MAX_WARNINGS:,} more in the report")
     _print_paragraph(lines)
     for job in report["jobs"]:
-        results.print_skipped(job)
+        results.print_skipped(job, with_types=False)
     # These warnings come last, so that they are next to the error of a job that got no documents.
     for warning in language_warnings(report):
         print(f"\nwarning: {warning}")

@@ -229,7 +229,8 @@ def print_funnel(
             print(f"  {'':<{width}}  {-count:>9,}  {reason}")
         num_other_drops = num_in - num_out - sum(count for _, count in main_reasons)
         if num_other_drops > 0:
-            print(f"  {'':<{width}}  {-num_other_drops:>9,}  for other reasons; see the report")
+            reason = _name_only_reason(row["dropped"][_MAX_REASONS:], num_other_drops)
+            print(f"  {'':<{width}}  {-num_other_drops:>9,}  {reason or 'for other reasons; see the report'}")
     if with_content:
         _print_content(list_content(funnel), width)
 
@@ -269,13 +270,18 @@ def _describe_source(row: Mapping[str, Any]) -> str:
     return text + _describe_drops(row["dropped"], count_dropped(row))
 
 
+def _name_only_reason(dropped: Sequence[Sequence[Any]], num_dropped: int) -> str:
+    """Return the reason that accounts for all of ``num_dropped`` documents, or "" if none does."""
+    return next((reason for reason, count in dropped if count == num_dropped), "")
+
+
 def _describe_drops(dropped: Sequence[Sequence[Any]], num_dropped: int) -> str:
     """Return the end of a table's line: the main reason for dropping, and the count of all other reasons."""
     if not dropped:
         return ""
     reason, count = dropped[0]
     num_others = num_dropped - count
-    others = next((name for name, number in dropped[1:] if number == num_others), "other")
+    others = _name_only_reason(dropped[1:], num_others) or "other"
     return f"  {-count:,} {reason}" + (f", {-num_others:,} {others}" if num_others > 0 else "")
 
 

@@ -96,23 +96,44 @@ def describe_lost_files(job: Mapping[str, Any]) -> str:
     return f"{job['name']} skipped {counted(count, 'file')} that it cannot read" if count else ""
 
 
-def format_files(job: Mapping[str, Any]) -> list[str]:
+def describe_skipped_types(job: Mapping[str, Any]) -> str:
+    """Return a line that counts a job's input files by outcome and type, or "" if it has read them all."""
+    outcomes = _describe_outcomes(job)
+    if outcomes.keys() <= {"read"}:
+        return ""
+    counts = "; ".join(f"{outcome}: {types}" for outcome, types in outcomes.items())
+    return f"Files of {job['name']}, {counts}"
+
+
+def _describe_outcomes(job: Mapping[str, Any]) -> dict[str, str]:
+    """Return the numbers of files by type for each outcome, unless all files have one type and outcome."""
+    rows = _find_rows(job, FILE_TYPES_TITLE)
+    if len(rows) < 2:
+        return {}
+    outcomes: dict[str, dict[str, int]] = defaultdict(dict)
+    for label, count in rows:
+        extension, _, outcome = label.partition(": ")
+        outcomes[outcome][extension] = count
+    return {outcome: format_types(outcomes[outcome]) for outcome in sorted(outcomes)}
+
+
+def _find_rows(job: Mapping[str, Any], title: str) -> list[Any]:
+    return [row for figure in job["figures"] if figure["title"] == title for row in figure["rows"]]
+
+
+def format_files(job: Mapping[str, Any], *, with_types: bool = True) -> list[str]:
     """Return lines that count a job's input files by outcome and type, and name the first unreadable ones.
 
-    The counts are left out if all files have the same type and outcome.
+    The counts are left out without ``with_types``, or if all files have the same type and outcome.
     """
-    rows_by_title = {figure["title"]: figure.get("rows", []) for figure in job["figures"]}
     lines = []
-    if len(rows_by_title.get(FILE_TYPES_TITLE, ())) > 1:
-        outcomes: dict[str, dict[str, int]] = defaultdict(dict)
-        for label, count in rows_by_title[FILE_TYPES_TITLE]:
-            extension, _, outcome = label.partition(": ")
-            outcomes[outcome][extension] = count
+    outcomes = _describe_outcomes(job)
+    if outcomes and with_types:
         width = max(map(len, outcomes))
         lines += ["", f"Files of {job['name']}"]
-        lines += [f"  {outcome:<{width}}  {format_types(outcomes[outcome])}" for outcome in sorted(outcomes)]
+        lines += [f"  {outcome:<{width}}  {types}" for outcome, types in outcomes.items()]
     if warning := describe_lost_files(job):
-        named = rows_by_title.get(LOST_FILES_TITLE, [])[:_MAX_NAMED]
+        named = _find_rows(job, LOST_FILES_TITLE)[:_MAX_NAMED]
         lines += ["", f"warning: {warning}", *(f"  {row[0]}" for row in named)]
         if num_more := int(job["counters"][LOST_FILES_COUNTER]) - len(named):
             lines.append(f"  and {num_more:,} more; the job's logs list all of them")
