@@ -125,7 +125,7 @@ def test_export_does_not_warn_of_rounding_if_sample_answers_are_unchanged(made, 
     printed = invoke("export", made / "full", tmp_path / "b", "--format", "ollama", "--dtype", "q8_0")
     assert "All are kept. Rounding to q8_0" in printed
     assert "may be lost" not in printed
-    assert printed.endswith(f"--tasks FILE next: ollama create NAME -f {tmp_path}/b/Modelfile")
+    assert printed.endswith(f"--tasks FILE next: ollama create my-model -f {tmp_path}/b/Modelfile")
 
 
 def test_export_recipe_warns_of_rounding_to_bfloat16(made, tmp_path):
@@ -174,9 +174,9 @@ def test_adapter_export_includes_the_tokenizer_and_names_its_base_model(made, tm
 
 def test_run_that_outputs_only_an_adapter_suggests_export_merge_and_chat_commands(made):
     said = (made / "lora.log").read_text()
-    assert f"tokenmill export {made}/lora FOLDER --format adapter" in said
+    assert f"tokenmill export {made}/lora my-adapter --format adapter" in said
     assert f"--model {made}/lora:import-model.checkpoint --adapter {made}/lora:sft.adapter" in said
-    assert f"chat {made}/lora" in said
+    assert f"chat {made}/lora export the adapter:" in said  # the summary shows only the first command
 
 
 def plan_sft(made, *settings, code=1):

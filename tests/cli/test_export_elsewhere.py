@@ -122,7 +122,7 @@ def test_model_card_for_a_local_base_model_has_its_licence_but_not_its_path(tmp_
 
 def test_ollama_export_writes_a_modelfile_with_the_system_prompt_and_a_gguf_file(tuned, tmp_path):
     said = invoke("export", tuned, tmp_path, "--format", "ollama")
-    assert f"ollama create NAME -f {tmp_path}/Modelfile" in said
+    assert f"ollama create my-model -f {tmp_path}/Modelfile" in said
     assert "warning: Ollama keeps white space" in said
     assert sorted(os.listdir(tmp_path)) == ["Modelfile", "README.md", "model.gguf"]
     assert 'SYSTEM """Private prompt."""' in (tmp_path / "Modelfile").read_text()

@@ -292,6 +292,7 @@ def test_datatrove_script_can_catch_an_executor_failure_and_run_another_executor
     Path("fail1").touch()
     text = start("try: Local(steps(), 2).run()\nexcept Exception: Local(steps(), 1).run()", *HERE)
     assert "outputs are in the script's own folders" in text
+    assert "results: " not in text
 
 
 def test_local_tasks_and_local_rank_offset_select_which_ranks_run():

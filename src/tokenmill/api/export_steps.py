@@ -181,7 +181,7 @@ def _advise(exported: "ExportedModel", kind: str, model: str, folder: str) -> li
         models = shlex.join([f"tuned={model}", f"exported={folder}"])
         lines.append(f"to compare them on your test rows: tokenmill evaluate {models} --tasks FILE")
     if kind == "ollama" and storage.is_local(folder):
-        lines.append(f"next: ollama create NAME -f {shlex.quote(storage.join(folder, 'Modelfile'))}")
+        lines.append(f"next: ollama create my-model -f {shlex.quote(storage.join(folder, 'Modelfile'))}")
     elif kind == "gguf":
         lines.append(
             "For Ollama, which may not follow this file's chat template, export with --format ollama."

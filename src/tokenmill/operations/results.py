@@ -375,10 +375,12 @@ def print_next(
     tuning_methods = _list_tuning_methods(run_dir)
     if tuning_methods and not is_brief:
         print(f"method: {', '.join(tuning_methods)}")
+    # A datatrove script writes its results to its own folders, and the run has only their statistics.
+    is_datatrove = any(job.get("entry", "").startswith("tokenmill.datatrove.") for job in report["jobs"])
     if not is_brief:
         print(f"results: {results_url}/")
         print(wrap(" ".join(ports)))
-    elif not has_output_file and "sweep" not in report:
+    elif not (has_output_file or is_datatrove or "sweep" in report):
         main_result = _choose_main_result(report, ports) if has_links else ""
         print(f"results: {results_url}/{main_result}")
 
@@ -434,8 +436,8 @@ def _suggest_commands(
     allow_flags = "".join(f" --allow-module {module}" for module in custom_modules)
     if merge_command := merge_command_of_run(run_dir, [port.replace("/", ".") for port in ports]):
         commands = [
-            f"export the adapter: tokenmill export {model} FOLDER --format adapter",
             f"talk to the model: tokenmill chat {model}{allow_flags}",
+            f"export the adapter: tokenmill export {model} my-adapter --format adapter",
         ]
         if "sweep" not in report:  # the command merges the last member
             commands.append(f"each command merges the adapter again; to merge it once: {merge_command}")
@@ -449,7 +451,7 @@ def _suggest_commands(
                 f"score it on your test rows: tokenmill evaluate {model} --tasks FILE{allow_flags}"
             )
         if not custom_modules:  # no export format supports custom layers
-            commands.append(f"export it: tokenmill export {model} FOLDER")
+            commands.append(f"export it: tokenmill export {model} my-model")
         return commands
     if "checkpoint" in port_names:
         return [f'generate text: tokenmill generate {model} "The first words" --temperature 0.8{allow_flags}']
