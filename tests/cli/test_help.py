@@ -41,7 +41,8 @@ def test_sft_help_has_the_flags_of_the_readme_and_explains_each_automatic_defaul
     assert {"--save-steps", "--stop-at-step", "--smoke-test", "--fsdp"} <= list_described_flags(text)
     text = " ".join(text.split())
     assert "Column that has the prompts. --completion-column" in text  # it has no default
-    assert text.count("(default: auto)") == text.count(" auto means ") == 4
+    assert text.count("The default, auto, means ") == 4
+    assert "(default: auto)" not in text
 
 
 @pytest.mark.not_quick

@@ -65,7 +65,8 @@ SetOption = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Change a value, as in train.seed=1. KEY+={...} adds to a mapping. You can repeat this option.",
+        help="Change a value, as in JOB.resources.cpus=4. KEY+={...} adds to a mapping. "
+        "You can repeat this option.",
     ),
 ]
 

@@ -39,6 +39,7 @@ from tokenmill.run_folder.jobs.job import Recipe
 
 STAGES = ("End to end", "Data", "Training", "Evaluation", "Alignment", "Inference", "Cluster")
 """The stages that a recipe's first line may name, in the order in which recipes are listed."""
+_AUTO_LABEL = "The default, auto, means"
 _MIN_COLUMN_WIDTH = 16
 _SHELL_WORD = r"""(?:'[^']*'|"[^"]*"|\S)+"""
 _PROSE_PART = re.compile(rf"--[\w-]+ (?!-){_SHELL_WORD}|\S+")
@@ -170,7 +171,7 @@ def _describe_options(values: yaml_values.Values) -> list[dict[str, str]]:
 def _explain_auto(key: DescribedKey) -> str:
     """Return what a key's description says after "auto:", as a sentence to append, or ""."""
     _, _, rule = key.meaning.replace("`", "").partition("auto: ")
-    return f" auto means {rule}" if rule else ""
+    return f" {_AUTO_LABEL} {rule}" if rule else ""
 
 
 def _match_keys(candidates: str, keys: Sequence[DescribedKey]) -> list[DescribedKey]:
@@ -331,7 +332,7 @@ def _input_row(item: Mapping[str, Any]) -> tuple[str, str, str]:
 
 
 def _with_default(text: str, default: str) -> str:
-    return f"{text} (default: {default})" if default else text
+    return f"{text} (default: {default})" if default and _AUTO_LABEL not in text else text
 
 
 def _print_paragraphs(paragraphs: Sequence[str], indent: str, *, is_after_command: bool = False) -> None:
