@@ -229,7 +229,7 @@ def _build_mismatch_finder(records: Sequence[Record]) -> Callable[[str, str], st
 
 
 def _list_problems(record: Record, find_mismatch: Callable[[str, str], str]) -> Iterator[list[str]]:
-    """Yield the problems of each sample of a record, with the likeliest cause of lost points first."""
+    """Yield the problems of each sample of a record, with the most likely cause of lost points first."""
     keys = ("written", "finish_reasons", "unparsed", "template_mismatch")
     for text, reason, is_unparsed, is_mismatch in zip(*(record[key] for key in keys), strict=True):
         problems = []
