@@ -14,13 +14,15 @@ hardware once, as an override of the command that begins the run (see ``list_bud
 """
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from tokenmill import recipes, storage
 from tokenmill.api.placement import PlacementOptions, load_gpu_site
 from tokenmill.api.saved_command import read_command
+from tokenmill.base import system
+from tokenmill.base.environment import count_free_cores
 from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
@@ -172,10 +174,31 @@ def with_run_hardware(recipe: Recipe, option: str, run_dir: str) -> Recipe:
 def with_budget_hardware(
     recipe: str, overrides: Sequence[str], placement: PlacementOptions, option: str, run_dir: str = ""
 ) -> list[Override]:
-    """Return a recipe's overrides with their full keys, followed by those of ``list_budget_overrides``."""
+    """Return a recipe's overrides with their full keys, followed by those that place its budget."""
     full_overrides = recipes.full_overrides(recipe, overrides)
     values = yaml_values.load_yaml(recipes.find_recipe(recipe))
-    return [*full_overrides, *list_budget_overrides(values, full_overrides, placement, option, run_dir)]
+    return [
+        *full_overrides,
+        *list_budget_overrides(values, full_overrides, placement, option, run_dir),
+        *_list_core_overrides(values, full_overrides, placement, run_dir),
+    ]
+
+
+def _list_core_overrides(
+    values: yaml_values.Values, overrides: Sequence[str], placement: PlacementOptions, run_dir: str
+) -> list[Override]:
+    """Return the override that gives all cores to a new budget without GPUs, if it runs on a cluster.
+
+    Login nodes often set ``OMP_NUM_THREADS=1`` or a CPU quota, which do not limit the cluster's jobs.
+    """
+    if placement.executor_name in ("local", "processes") or count_free_cores() == system.count_cores():
+        return []
+    budget = preview_overrides(values, overrides).mapping.get("budget")
+    if not isinstance(budget, Mapping) or budget.get("cpus") or budget.get("gpus"):
+        return []
+    if run_dir and is_run(storage.absolute(run_dir)):  # it keeps the cores in its record
+        return []
+    return [Override.from_value("budget.cpus", system.count_cores())]
 
 
 def list_budget_overrides(

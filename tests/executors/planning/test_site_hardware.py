@@ -21,6 +21,7 @@ from tokenmill.api.hardware import (
 from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.api.saved_command import describe_command, save_command
 from tokenmill.cli import app
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.named_files import named_files
 from tokenmill.operations.site_probe import _hardware_setting
@@ -194,6 +195,24 @@ def test_stored_budget_keeps_its_jobs_on_a_site_with_other_gpus(tmp_path, first_
     assert any("names no GPU" in warning for warning in first.budget.warnings) == (not first_site)
     store_run("chat-model", overrides, first, run)
     assert load("lumi")[1].jobs == first.jobs
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(("site", "machine"), [("", "1 core"), ("example", "8 cores")])
+def test_omp_num_threads_limits_only_a_local_budget(tmp_path, monkeypatch, site, machine):
+    monkeypatch.setattr("tokenmill.base.system.count_cores", lambda: 8)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    run = tmp_path / "run"
+    overrides = with_budget_hardware("chat-model", [], PlacementOptions(site=site), "", str(run))
+    first = recipes.load_recipe("chat-model", overrides, need_inputs=False)
+    assert first.budget.machine == machine
+
+    # The run keeps its jobs when the command is repeated for a cluster.
+    store_run("chat-model", overrides, first, run)
+    overrides = with_budget_hardware("chat-model", [], PlacementOptions(site="example"), "", str(run))
+    values = yaml_values.load_yaml(recipes.find_recipe("chat-model"))
+    later = recipes.recipe_of_values(values, overrides, need_inputs=False, begun_run=str(run))
+    assert later.jobs == first.jobs
 
 
 def test_copy_of_a_site_with_marked_settings_keeps_its_hardware(tmp_path):
