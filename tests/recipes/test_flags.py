@@ -499,6 +499,16 @@ def test_batch_recipe_needs_no_text_column_when_the_prompt_names_its_columns(dat
     assert use_prompt_column(draft).jobs["answer"]["config"]["reader"] == {"text_key": "question"}
 
 
+@pytest.mark.parametrize("data", ["rows/q.csv", "rows", "rows/*.csv"])
+def test_batch_recipe_prefers_the_trained_column_to_a_usual_one(data, project, monkeypatch):
+    (project / "rows").mkdir()
+    (project / "rows/q.csv").write_text("ticket,question\nIt is late.,Why?\n")
+    trained = {"prompt": "ticket", "completion": "team"}
+    monkeypatch.setattr("tokenmill.recipes.given_inputs.prompt_column._read_job_columns", lambda *_: trained)
+    draft = read_draft(read_values("batch"), [f"inputs.documents={data}"], need_inputs=True)
+    assert use_prompt_column(draft).jobs["answer"]["config"]["reader"] == {"text_key": "ticket"}
+
+
 def read_identities(folder):
     return [job["identity"] for job in json.loads((folder / "run.json").read_text())["jobs"]]
 

@@ -10,7 +10,7 @@ import functools
 import logging
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -50,20 +50,24 @@ def use_prompt_column(draft: RecipeDraft) -> RecipeDraft:
         encoding = str(reader.get("encoding", ""))
         reads_prompts = candidates == _PROMPT_COLUMNS
         trained = _read_job_columns(draft, name, options) if reads_prompts else {}
-        # The model's training decides first, and then the usual names. All files must agree on the column.
-        trained_names = {find_trained_prompts(path, trained, sheet, encoding) for path in paths}
-        if len(trained_names) == 1 and "" not in trained_names:
-            column = trained_names.pop()
+        files = _list_local_files(paths) if draft.is_built_in_for(name, "batch_generation") else paths
+        usual_column = _find_shared_column(
+            find_usual(path, candidates, sheet, encoding) for path in files if candidates
+        )
+        # The model's training decides first, and then the usual names. But a folder's column `text` is
+        # always read, since another column would restart the jobs of stored runs.
+        trained_column = _find_shared_column(
+            find_trained_prompts(path, trained, sheet, encoding)
+            for path in (files if usual_column else paths)
+        )
+        column = trained_column or usual_column
+        if not column:
+            continue
+        if trained_column:
             _log.warning(
                 "job %s reads the column %s, which the model was trained on", name, trained["prompt"]
             )
         else:
-            files = _list_local_files(paths) if draft.is_built_in_for(name, "batch_generation") else paths
-            column = find_usual(files[0], candidates, sheet, encoding) if candidates else ""
-            if not column or any(
-                find_usual(path, candidates, sheet, encoding) != column for path in files[1:]
-            ):
-                continue
             _log.warning("job %s reads the column %s, since its rows have no text column", name, column)
         new_options = {**options, "reader": {**reader, "text_key": column}}
         draft = draft.with_job(name, {**job, "config": new_options})
@@ -110,6 +114,12 @@ def keep_prepared_questions(recipe: Recipe, run_url: str) -> Recipe:
 
 def _reads_questions(options: Mapping[str, Any]) -> bool:
     return options.get("kind") == "prompts" and read_mapping(options, "columns").get("prompt") == "question"
+
+
+def _find_shared_column(columns: Iterator[str]) -> str:
+    """Return the column on which all files agree, or "". Reads no file after the first that has none."""
+    first = next(columns, "")
+    return first if first and all(column == first for column in columns) else ""
 
 
 def _list_local_files(paths: Sequence[str]) -> list[str]:
