@@ -63,6 +63,10 @@ UNUSUAL = {
         COUNTER, "{{ ns.n|first if ns.n }}{% set ns.n = ['a', 'b']|map('upper') %}"
     ),
     "loop variable in the ending": template(ending="{{ m.role if m and add_generation_prompt }}"),
+    "macro that reads the ending": template(
+        "{% set x = '' %}{% macro f() %}{{ x }}{% endmacro %}",
+        ending="{% set x = 'the the the the the the' %}{{ f() if add_generation_prompt }}",
+    ),
     "search that counts": template(
         COUNTER + "{% for m in messages %}{% set ns.n = ns.n + 1 %}{% if ns.n == 7 %}!{% endif %}{% endfor %}"
     ),

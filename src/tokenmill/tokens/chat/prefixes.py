@@ -83,6 +83,9 @@ def rewrite_template(tree: Any, mark: str, report: str) -> int | None:
     # The endings move into the loop, where these variables would have other values.
     if not _count_uses(ending).keys().isdisjoint(["loop", *_count_uses([loop.target], "store")]):
         return None
+    # A macro would no longer see the variables that the ending sets.
+    if not _count_uses(ending, "store").keys().isdisjoint(_count_uses(_find(head, nodes.Macro))):
+        return None
 
     # Each copy has its own scope, so that it does not see the variables that the other one sets.
     endings = [
