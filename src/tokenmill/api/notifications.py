@@ -106,9 +106,8 @@ def warn_if_detached(notify_options: NotifyOptions, executor: Executor) -> None:
             "cron run `tokenmill status RUN --prometheus FILE`"
         )
     site = site_of(executor)
-    if (
-        notify_options.notify or site.notify
-    ) and site.nodes_can_submit:  # otherwise no job sends notifications
+    has_targets = notify_options.notify or site.notify
+    if has_targets and site.nodes_can_submit:  # otherwise no job sends notifications
         _warn(
             "with --detach, notifications are sent from compute nodes; if these cannot reach the targets, "
             "let cron run `tokenmill alerts RUN --send --quiet` on a login host"
