@@ -101,7 +101,8 @@ def status(
     run_dir = find_default_runs() if run_dir is None else run_dir
     job = options.job
     if options.checkpoints:
-        _show_checkpoints(run_dir, job, output, has_other_options=bool(folders or watch or prometheus))
+        has_other_options = bool(folders or watch or prometheus or options.details)
+        _show_checkpoints(run_dir, job, output, has_other_options=has_other_options)
     elif not folders and is_run(storage.absolute(run_dir)):
         _show_run(run_dir, prometheus, output, job, watch=watch, details=options.details)
     elif options.details:
@@ -140,9 +141,10 @@ def _show_runs(folders: Sequence[str], prometheus: str, output: Output, job: str
 
 def _show_checkpoints(run_dir: str, job: str, output: Output, *, has_other_options: bool) -> None:
     if has_other_options:
-        fix = "name one run, and omit --watch and --prometheus"
+        fix = "name one run, and omit --details, --watch and --prometheus"
         raise ConfigError(
-            "--checkpoints needs a single run, and cannot be combined with --watch or --prometheus",
+            "--checkpoints needs a single run, and cannot be combined with --details, --watch or "
+            "--prometheus",
             where="--checkpoints",
             fix=fix,
         )

@@ -67,6 +67,7 @@ def test_resume_from_step_keeps_old_checkpoints_and_rewinds_only_once(kind):
     [change] = history["changes"]
     assert (change["step"], change["old"], change["new"]) == (2, 0.01, 0.001)
     assert "from step 3:" in tokenmill("status run --details")
+    assert "cannot be combined with --details" in tokenmill("status run --checkpoints --details", code=1)
     tokenmill("verify run")
 
 
