@@ -4,10 +4,11 @@
 # chooses how much of the documents is read, vocabulary, model, context, steps, resources and time limits; any value
 # that is written here or given by --set stays (docs/reference/scaling.md).
 #
-#     tokenmill run chat-model --run-dir runs/chat --minutes 30 \
-#         --documents DOCUMENTS --conversations ROWS --preferences ROWS
+#     tokenmill run chat-model --run-dir runs/chat --minutes 5 --documents sample://pages \
+#         --conversations sample://chat --preferences sample://preferences
 #     tokenmill chat runs/chat --temperature 0.7
 #
+# - Your own data: --minutes 30 --documents my-texts --conversations chat.jsonl --preferences pairs.jsonl
 # - On GPUs: --hours 4 --gpus 8 --hardware h100
 # - Another language: --language de (docs/reference/filtering.md)
 name: chat-model

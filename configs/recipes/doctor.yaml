@@ -3,7 +3,9 @@
 # The command doctor fills in ranks and GPUs, runs this recipe, and diagnoses what the ranks recorded. The job is not
 # retried, since a failure is a result.
 #
-#     tokenmill doctor --site NAME --nodes 4
+#     tokenmill doctor
+#
+# Four nodes of a cluster: --site mine --nodes 4
 name: doctor
 inputs: {}
 

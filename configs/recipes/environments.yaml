@@ -3,7 +3,8 @@
 # Trains on the tasks of the environments, in the shares of their weights, and compares the result with the initial
 # model on held-out tasks (docs/reference/reinforcement-learning.md).
 #
-#     tokenmill run environments --model MODEL --set 'environments=[{kind: reasoning_gym, dataset: leg_counting}]'
+#     tokenmill run environments --model HuggingFaceTB/SmolLM2-135M-Instruct \
+#         --set 'environments=[{kind: reasoning_gym, dataset: leg_counting}]'
 #
 # - Your own agent: --set 'environments=[{kind: agent, function: mine.play}]' --data ROWS
 # - Benchmarks before and after: --suite instruct --allow-code

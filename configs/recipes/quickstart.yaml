@@ -3,9 +3,9 @@
 # Small enough for two cores. In a checkout, tools/quickstart makes the inputs and runs it with a shorter training.
 # The extractor and the filters are those of the recipe web.
 #
-#     tokenmill run quickstart --data "CRAWL/*.warc.gz" --items high-signal
+#     tokenmill run quickstart --data sample://pages --items sample://items
 #
-# Without a crawl of your own: --data sample://pages --items sample://items
+# Your own crawl, and published benchmarks: --data "crawl/*.warc.gz" --items high-signal
 name: quickstart
 
 inputs:
