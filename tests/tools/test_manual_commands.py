@@ -3,6 +3,7 @@
 import re
 import tomllib
 from types import SimpleNamespace
+from urllib.parse import urlsplit
 
 import pytest
 from tools.lib.manual_commands import (
@@ -13,6 +14,9 @@ from tools.lib.manual_commands import (
     shrink,
 )
 from tools.lib.program import ROOT
+
+from tokenmill.cli.parsing.vocabulary import EXAMPLES
+from tokenmill.recipes.sample_data.archives import load_sources
 
 
 def test_read_commands_joins_continued_lines_and_strips_comments():
@@ -37,6 +41,15 @@ def test_manual_check_covers_every_guide_page_and_shell_blocks_are_all_marked_sh
     assert pages[0].name == "install.md"
     assert sorted(pages) == sorted(ROOT.glob("docs/guide/*.md"))
     assert not [page.name for page in pages if re.search("```(bash|shell|console)", page.read_text())]
+
+
+def test_examples_search_and_remove_only_domains_that_the_sample_has():
+    """A domain without documents is no error, so the manual's check would pass such an example."""
+    commands = [command for page in list_guide(ROOT) for command in read_commands(page.read_text())]
+    text = "\n".join([*commands, *EXAMPLES.values()])
+    domains = set(re.findall(r"runs/web .*domain[: ]([\w.-]+)", text))
+    assert domains
+    assert domains <= {urlsplit(archive.url).hostname for archive in load_sources().sample}
 
 
 def test_core_extra_includes_the_languages_extra():

@@ -34,7 +34,7 @@ EXAMPLES = {
     "explain": "explain runs/own-model --job train",
     "alerts": "alerts runs/sft",
     "attach": "attach runs/long --job train --shell",
-    "inspect": "inspect runs/web filter --search domain:lxml.de",
+    "inspect": "inspect runs/web filter --search domain:pyga.me",
     "tokens": "tokens runs/sft --limit 5",
     "samples": "samples runs/own-model 1 --loss",
     "training-summary": "training-summary runs/own-model",
@@ -50,7 +50,7 @@ EXAMPLES = {
     "checkpoint": "checkpoint runs/long --wait",
     "drive": "drive runs/sft",
     "verify": "verify runs/web",
-    "remove": "remove runs/web --domain lxml.de",
+    "remove": "remove runs/web --domain pyga.me",
     "gc": "gc runs --dry-run",
 }
 """The example in each command's help. ``tools/check_manual`` runs them all, on runs of the samples."""
