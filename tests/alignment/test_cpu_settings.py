@@ -36,6 +36,7 @@ _PRETRAINING = {
 def _small_sizes_count(monkeypatch):
     monkeypatch.setattr(onednn, "_CACHE_LIMITS", {})  # they would stay in the environment of later tests
     monkeypatch.setattr(onednn, "_MIN_ROWS", 1)
+    monkeypatch.setattr(onednn, "_MIN_MULTIPLICATIONS", 0)
     monkeypatch.setattr(cpu_threads, "_MIN_TRAINED_PARAMETERS", 0)
     monkeypatch.setattr(cpu_threads, "_MIN_INFERENCE_PARAMETERS", 0)
 

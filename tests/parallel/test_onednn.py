@@ -94,6 +94,7 @@ for num_rows in [*range(2, 102), 2]:
         ("AMD EPYC 9555", "AVX512", 576, torch.float32, True),
         ("AMD EPYC 7763", "AVX2", 576, torch.float32, False),
         ("Intel(R) Xeon(R) Gold 6338", "AVX512", 576, torch.float32, False),
+        ("AMD EPYC 9555", "AVX512", 128, torch.float32, True),
         ("AMD EPYC 9555", "AVX512", 64, torch.float32, False),
         ("AMD EPYC 9555", "AVX512", 576, torch.bfloat16, False),
     ],
@@ -104,3 +105,13 @@ def test_onednn_is_chosen_for_wide_float32_models_on_amd_with_avx512(
     monkeypatch.setattr(onednn.system, "read_processor_name", lambda: processor)
     monkeypatch.setattr(torch.backends.cpu, "get_cpu_capability", lambda: capability)
     assert onednn.suits_onednn(hidden_size, torch.device("cpu"), dtype) == expected
+
+
+@pytest.mark.parametrize(("hidden_size", "min_rows"), [(128, 256), (256, 64), (4096, 64)])
+def test_narrow_models_need_more_rows_for_onednn(monkeypatch, hidden_size, min_rows):
+    monkeypatch.setattr(onednn, "is_onednn_faster", lambda: True)
+    monkeypatch.setattr(onednn, "_CACHE_LIMITS", {})
+    layer = ColumnLinear(8, DimSlice(size=4, start=0, end=4))
+    onednn.choose_matmuls(layer, hidden_size, torch.device("cpu"), torch.float32)
+    assert layer.find_matmuls(torch.ones(min_rows, 8)) is layer.matmuls
+    assert layer.find_matmuls(torch.ones(min_rows - 1, 8)) is None

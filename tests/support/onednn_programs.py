@@ -17,6 +17,11 @@ def train_with_onednn(
     """Train one step in float32, and return its trace and the number of matmuls that oneDNN computed."""
     spy = mock.Mock(wraps=onednn._multiply_transposed)
     with mock.patch.multiple(
-        onednn, suits_onednn=lambda *_: True, _MIN_ROWS=1, _CACHE_LIMITS={}, _multiply_transposed=spy
+        onednn,
+        suits_onednn=lambda *_: True,
+        _MIN_ROWS=1,
+        _MIN_MULTIPLICATIONS=0,
+        _CACHE_LIMITS={},
+        _multiply_transposed=spy,
     ):
         return parity_runs.train(world, model, parallel, 1, torch.float32), spy.call_count

@@ -18,10 +18,12 @@ from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.linear import GradientTarget
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
 
-_MIN_HIDDEN_SIZE = 256
-"""For a narrower model, oneDNN's preparation of each new shape costs more than it saves."""
+_MIN_HIDDEN_SIZE = 128
+"""A narrower model spends too little of its time in matmuls to gain from oneDNN."""
 _MIN_ROWS = 64
 """For fewer tokens, as in a step of decoding, a call of oneDNN costs more than it saves."""
+_MIN_MULTIPLICATIONS = 2**22
+"""For a smaller product of tokens and the hidden size squared, preparing a shape costs more than it saves."""
 _CACHE_LIMITS = {"ONEDNN_PRIMITIVE_CACHE_CAPACITY": "64", "LRU_CACHE_CAPACITY": "64"}
 """The numbers of prepared shapes that oneDNN and torch's wrapper around it keep.
 
@@ -49,18 +51,25 @@ def choose_matmuls(model: nn.Module, hidden_size: int, device: torch.device, dty
     if not suits_onednn(hidden_size, device, dtype):
         return
     set_defaults(_CACHE_LIMITS)  # each cache reads its limit when it is first used
-    matmuls = OneDnnMatmuls()
+    matmuls = OneDnnMatmuls(min_rows=max(_MIN_ROWS, _MIN_MULTIPLICATIONS // hidden_size**2))
     for module in model.modules():
         if isinstance(module, ColumnLinear | RowLinear):
             module.matmuls = matmuls
 
 
 class OneDnnMatmuls:
-    """``Matmuls`` in float32 on a CPU. They belong to the fast path ``cpu_kernels``."""
+    """``Matmuls`` in float32 on a CPU. They belong to the fast path ``cpu_kernels``.
+
+    Args:
+        min_rows: inputs with fewer tokens are left to torch's usual matmuls.
+    """
+
+    def __init__(self, min_rows: int = _MIN_ROWS) -> None:
+        self._min_rows = min_rows
 
     def suits(self, inputs: Tensor) -> bool:
         """Return whether the inputs have many rows, and are to be multiplied in float32 on a CPU."""
-        if not inputs.is_cpu or inputs.dtype != torch.float32 or inputs.shape[:-1].numel() < _MIN_ROWS:
+        if not inputs.is_cpu or inputs.dtype != torch.float32 or inputs.shape[:-1].numel() < self._min_rows:
             return False
         precision = torch.backends.mkldnn.matmul.fp32_precision  # type: ignore[attr-defined]  # torch's
         if precision == "bf16" or torch.is_autocast_enabled("cpu"):
