@@ -363,3 +363,25 @@ def test_warning_asks_for_more_tokens_only_if_they_can_make_a_reply_right(answer
     record |= {"unparsed": [False], "template_mismatch": [False], "scores": {"pass_at_1": 0, "word_f1": 0}}
     warnings = diagnose([{**record, "answers": [answer]} for answer in answers], {})["warnings"]
     assert [warning in text for text in warnings] == ([True] if warning else [])
+
+
+def warn_of_replies(replies, answers, reason):
+    record = {"as_chat": True, "finish_reasons": [reason], "unparsed": [False], "template_mismatch": [False]}
+    record |= {"scores": {"pass_at_1": 0, "word_f1": 0}}
+    pairs = zip(replies, answers, strict=True)
+    records = [record | {"written": [reply], "answers": [answer]} for reply, answer in pairs]
+    return diagnose(records, {})["warnings"]
+
+
+@pytest.mark.parametrize(("num_long", "advice"), [(3, "Ask for the answer alone"), (1, "Raise writing")])
+def test_truncated_answers_get_one_warning_with_the_advice_that_fits_most(num_long, advice):
+    replies = ["The capital is"] * num_long + ["It"] * (4 - num_long)
+    [warning] = warn_of_replies(replies, ["Paris", "Rome", "Oslo", "Bern"], "length")
+    assert warning.startswith("4 of 4 answers were truncated")
+    assert advice in warning
+
+
+@pytest.mark.parametrize("answers", [["Yes", "Paris"], ["Yes", "No"] * 2])
+def test_replies_that_differ_only_in_punctuation_get_the_advice_to_use_the_judge_text(answers):
+    [warning] = warn_of_replies([f"{answer}." for answer in answers], answers, "stop")
+    assert warning.endswith("conversations.judge=text")

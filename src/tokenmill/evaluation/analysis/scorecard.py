@@ -38,6 +38,7 @@ _OPTIONS = {
         f"--chat-template-kwargs '{_NO_THINKING}'",
     ),
     "conversations.choose_labels=true": ("benchmarks.choose_labels=true", "--choose-labels"),
+    "conversations.judge=text": ("benchmarks.judge=text", "--judge text"),
     "engine.seq_len": ("benchmarks.context", "--context"),
     "as_chat=true": ("benchmarks.chat=true", "--chat"),
     "as_chat=false": ("benchmarks.chat=false", "--no-chat"),

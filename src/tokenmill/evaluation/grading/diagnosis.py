@@ -13,11 +13,11 @@ from typing import Any
 
 from tokenmill.errors import InputError
 from tokenmill.evaluation.classification import are_labels
-from tokenmill.evaluation.grading.answers import PYTHON, TIMEOUT
+from tokenmill.evaluation.grading.answers import JUDGES, PYTHON, TIMEOUT
 from tokenmill.evaluation.grading.replies import ModelResponse, has_reasoning
 from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
-from tokenmill.evaluation.tasks.items import Problem
+from tokenmill.evaluation.tasks.items import REPLY, Problem
 from tokenmill.inference.endpoint.faults import check_refused_share
 from tokenmill.inference.endpoint.fields import describe_adaptations
 from tokenmill.inference.endpoint.texts import REFUSED
@@ -45,7 +45,11 @@ _CAUSES = {
         "are none of the labels. For a model that has not learned them, name the labels in the prompt, or "
         "pick the most likely one with conversations.choose_labels=true"
     ),
-    "too long": ("were truncated, but are already longer than every right answer. Ask for the answer alone"),
+    "spelling": (
+        "differ from the right answer only in case, punctuation or articles. To accept them, use "
+        "conversations.judge=text"
+    ),
+    "too long": "were truncated, and most are longer than every right answer. Ask for the answer alone",
     "reasoning": (
         "were truncated within their reasoning. Raise writing.max_new_tokens, sample with "
         "writing.sampling.temperature=0.6 if the reasoning repeats itself, or turn it off with "
@@ -69,6 +73,7 @@ _CAUSES = {
     ),
 }
 """The warning for each cause. It follows the words "N of M answers"."""
+_MismatchFinder = Callable[[str, str, Sequence[str]], str]
 
 
 def answer_fields(problem: Problem, response: ModelResponse, unparsed: Sequence[bool]) -> Record:
@@ -166,6 +171,12 @@ def _cause_warnings(records: Sequence[Record], metric: str, num_answers: int) ->
             counts.update(problems)
             if record["scores"].get(metric) != 1:
                 causes.update(problems[:1])
+    # Truncated answers get one warning, with the advice that fits most of them.
+    kept, dropped = (
+        ("too long", "length") if causes["too long"] > causes["length"] else ("length", "too long")
+    )
+    causes[kept] += causes.pop(dropped, 0)
+    counts["too long"] = counts["length"]
     return [
         f"{counts[cause]} of {num_answers} answers {_CAUSES[cause]}"
         for cause, count in causes.most_common()
@@ -205,21 +216,23 @@ def check_refusals(refused: Sequence[Record], num_problems: int, max_share: floa
         )
 
 
-def _build_mismatch_finder(records: Sequence[Record]) -> Callable[[str, str], str]:
+def _build_mismatch_finder(records: Sequence[Record]) -> _MismatchFinder:
     """Return a function that says why a reply cannot be right in a task, however many tokens it gets.
 
-    The function takes the reply and its finish reason, and returns a key of ``_CAUSES`` or "". It finds a
-    cause only if the task compares whole replies.
+    The function takes the reply, its finish reason and the right answers, and returns a key of ``_CAUSES`` or
+    "". It finds a cause only if the task compares whole replies.
     """
     if not all(_WORD_F1 in record["scores"] for record in records):
-        return lambda reply, reason: ""
+        return lambda reply, reason, accepted: ""
     answers = [answer.strip() for record in records for answer in record["answers"]]
     max_length = max(map(len, answers), default=0)
     # The results of sums repeat as labels do, but another number is just a wrong answer.
     has_labels = are_labels(answers) and not all(map(_NUMBER.fullmatch, answers))
     labels = set(answers) if has_labels else set()
 
-    def find_mismatch(reply: str, reason: str) -> str:
+    def find_mismatch(reply: str, reason: str, accepted: Sequence[str]) -> str:
+        if reply and JUDGES["text"](reply, accepted).right and not JUDGES[REPLY](reply, accepted).right:
+            return "spelling"
         is_cut_label = reason != "stop" and any(label.startswith(reply) for label in labels)
         if labels and reply and reply not in labels and not is_cut_label:
             return "no label"
@@ -228,14 +241,14 @@ def _build_mismatch_finder(records: Sequence[Record]) -> Callable[[str, str], st
     return find_mismatch
 
 
-def _list_problems(record: Record, find_mismatch: Callable[[str, str], str]) -> Iterator[list[str]]:
+def _list_problems(record: Record, find_mismatch: _MismatchFinder) -> Iterator[list[str]]:
     """Yield the problems of each sample of a record, with the most likely cause of lost points first."""
     keys = ("written", "finish_reasons", "unparsed", "template_mismatch")
     for text, reason, is_unparsed, is_mismatch in zip(*(record[key] for key in keys), strict=True):
         problems = []
         if is_mismatch:
             problems.append("template" if record["as_chat"] else "no template")
-        if mismatch := find_mismatch(final_answer(text).strip(), reason):
+        if mismatch := find_mismatch(final_answer(text).strip(), reason, record.get("answers", ())):
             problems.append(mismatch)
         if reason == "length" and record["as_chat"] and not final_answer(text).strip():
             problems.append("reasoning")
