@@ -74,6 +74,8 @@ def draw_condition(draw: random.Random, depth: int) -> str:
     column = draw.choice(list(VALUES))
     first, second = draw.choices(VALUES[column], k=2)
     operator = draw.choice(["=", "==", "!=", "<>", "<", "<=", ">", ">="])
+    if column == "zip":  # SQLite would order these digits by their letters
+        operator = draw.choice(["=", "!="])
     tests = ["is null", "is not null", f"in ({first}, {second})", f"not in ({first})"]
     return f"{column} {draw.choice([*tests, *[f'{operator} {first}'] * 6])}"
 
@@ -280,7 +282,7 @@ def test_where_block_compares_float32_and_timestamps_like_pandas(
         ("x != 'a'", "b", 1),
         ("x != 'a'", "b", ["b"]),
         ("x = true", "TRUE", 1),
-        ("x > '2024-01-01'", "2024-01-31T00:00:00Z", "31/01/2024"),
+        ("x > '2024-01-01'", "2024-01-31T00:00:00Z", "soon"),
     ],
 )
 def test_where_block_fails_on_a_cell_of_the_wrong_type_unless_told_to_count_it(
@@ -289,6 +291,100 @@ def test_where_block_fails_on_a_cell_of_the_wrong_type_unless_told_to_count_it(
     with pytest.raises(InputError, match=r"'x' cannot be compared(?s:.*)document 1(?s:.*)wrong_type=count"):
         select_values(condition, [fitting, unfitting])
     assert select_values(condition, [fitting, unfitting, None], wrong_type="count") == [fitting]
+
+
+@pytest.mark.not_quick
+def test_where_block_compares_formatted_workbook_cells_like_pandas(
+    tmp_path: Path, read: Callable[..., list[Document]]
+) -> None:
+    formats = ["0%", "0.00%", '"$"#,##0.00', "#,##0 [$€-407]", '"SEK" 0', "#,##0", "00000", "$#,##0;($#,##0)"]
+    names = [f"c{index}" for index in range(len(formats))]
+    workbook = pytest.importorskip("openpyxl").Workbook()
+    workbook.active.append(["id", "text", *names])
+    for index, number in enumerate([0.06, 1, 0.7, 0.07, 1446.18, 1446, 1.446, -2000, 0, 1e-9, None]):
+        workbook.active.append([index, "Text.", *[number] * len(formats)])
+        for cell, number_format in zip(workbook.active[index + 2][2:], formats, strict=True):
+            cell.number_format = number_format
+    workbook.save(tmp_path / "rows.xlsx")
+    documents = read(tmp_path / "rows.xlsx")
+    with (tmp_path / "stored.jsonl.zst").open("wb") as file:
+        writer = DocumentWriter(file)
+        writer.write_batch(documents)
+        writer.close()
+    stored = read(tmp_path / "stored.jsonl.zst")
+
+    frame = pytest.importorskip("pandas").read_excel(tmp_path / "rows.xlsx", dtype={"id": str})
+    for name in names:
+        for test in (">= 0.5", "== 0.07", ">= 1000", "< 0", "<= 1.446", "in (1, 1446)"):
+            expected = list(frame.query(f"{name} {test}")["id"])
+            assert select(f"{name} {test}", documents) == expected, (name, test)
+            assert select(f"{name} {test}", stored) == expected, (name, test)
+        assert select(f"{name} >= '50%'", stored) == select(f"{name} >= 0.5", stored)
+
+
+@pytest.mark.parametrize(
+    ("number", "texts"),
+    [
+        ("0.065", ["6.5%", "6,5 %", "0,065"]),
+        ("0.12345", ["12.345%"]),
+        (
+            "1446.18",
+            [" $1,446.18 ", "1,446.18", "1.446,18 €", "1\u202f446,18", "CHF 1'446.18", "R$ 1.446,18"],
+        ),
+        ("1446", ["$1,446", "£1,446", "1446 EUR", "1 446 €"]),
+        ("1234567", ["1,234,567", "1.234.567 €"]),
+        ("-5", ["-$5.00", "$-5", "($5.00)", " $(5.00)", "-5,00 €", "-500%"]),
+        ("0", [" $-   ", "- €"]),
+    ],
+)
+def test_where_block_reads_numbers_as_spreadsheets_export_them(number: str, texts: list[str]) -> None:
+    assert select_values(f"x = {number}", [*texts, "7%", "n/a"]) == texts
+
+
+@pytest.mark.parametrize(
+    ("condition", "text"),
+    [
+        *[
+            ("x > 3", text)
+            for text in ("1,446", "1.446 €", "1,446 €", "1.234.567", "5 kg", "2024-01-31", "(5")
+        ],
+        ("x >= '3'", "10"),
+        ("x >= '0.5'", "6%"),
+        ("x >= '1000'", "$999"),
+        ("x >= '1,000'", "999"),
+        ("x >= '-3'", "-5"),
+        ("x >= '5 kg'", "10 kg"),
+        ("x >= '10:00'", "9:00"),
+        ("x >= '10:00 AM'", "09:00 PM"),
+        ("x >= '2024-01-15'", "1/31/2024"),
+        ("x >= '1/15/2024'", "1/31/2023"),
+        ("x >= '1/15/2024'", "2023-01-31T00:00:00Z"),
+        ("x >= '15.01.2024'", "31.01.2023"),
+        ("x >= '2024-1-5'", "2024-01-31"),
+        ("x >= '15-Jan-24'", "31-Jan-23"),
+        ("x >= 'Jan 15, 2024'", "Feb 15, 2024"),
+    ],
+)
+def test_where_block_refuses_unclear_numbers_and_ordering_them_by_letters(condition: str, text: str) -> None:
+    with pytest.raises(InputError, match="cannot be compared") as caught:
+        select_values(condition, [text])
+    assert "number without quotes" in caught.value.fix
+    assert "wrong_type" not in caught.value.fix
+
+
+@pytest.mark.parametrize(
+    ("limit", "smaller", "larger"),
+    [
+        ("10115", "01067", "20095"),
+        ("2024-02", "2024-01-31", "2024-02-01 12:00:00"),
+        ("09:30", "09:00:00", "10:00:00"),
+        ("8", "7f3a9c21", "a0c4"),
+        ("M", "10", "Zoe"),
+        ("$1,000", "$999.00", "$1,446.18"),
+    ],
+)
+def test_where_block_orders_texts_whose_order_is_clear(limit: str, smaller: str, larger: str) -> None:
+    assert select_values(f"x >= '{limit}'", [smaller, larger]) == [larger]
 
 
 @pytest.mark.parametrize("column", ["score", '"first name"', '"in"', "meta.score"])
@@ -300,6 +396,11 @@ def test_conditions_suggested_for_a_missing_where_column_work(column: str) -> No
     keeping, dropping = (word for word in shlex.split(caught.value.fix.replace(";", "")) if "null" in word)
     assert select(keeping, documents) == ["a", "c"]
     assert select(dropping, documents) == ["a"]
+
+
+def test_missing_column_of_a_workbook_read_as_one_document_advises_saving_it_as_xlsx() -> None:
+    with pytest.raises(InputError, match=r"read as one document; to test its rows, save it as \.xlsx"):
+        select("Cost > 1", [Document("rows.ods", "Cost", metadata={"converted_from": "ods"})])
 
 
 def test_where_block_treats_a_field_of_a_null_object_as_null() -> None:

@@ -33,6 +33,8 @@ class Cell(NamedTuple):
     """The name of the cell's Arrow type, if its file declares one."""
     proves_column: bool = True
     """Whether this value shows that its column exists. A field of a null object does not."""
+    has_number_format: bool = False
+    """Whether the value is a text that the workbook reader has made of a number or a date."""
 
 
 class RowColumns:
@@ -66,7 +68,11 @@ class RowColumns:
         if value is _IN_NULL:
             return Cell(proves_column=False)
         if column in list_text_cells(self._layout):
-            return Cell(value, spelling=spell_cells({column: value}, self._layout)[column])
+            spelling = spell_cells({column: value}, self._layout)[column]
+            number_formats = self._layout.number_formats
+            if number_formats and type(value) is str:
+                return Cell(value, spelling, has_number_format=column in dict(number_formats))
+            return Cell(value, spelling)
         return Cell(value, declared_type=declared_type)
 
     def has_beside_text(self, column: str) -> bool:

@@ -3,10 +3,11 @@
 The type of the condition's values decides how the cell is read:
 
     value          cells that can be compared with it
-    3, 0.5         numbers, and texts that spell one: 007, 1.10, and the decimals of Parquet
+    3, 0.5         numbers, and texts that spell one: 007, 1.10, 6%, $1,446.18, and the decimals of Parquet
     true           booleans, and the texts true and false in any case
     '2024-01-31'   dates and times in ISO 8601
     'de'           texts, and every cell of CSV and Excel as the file spells it
+    '50%'          like a text with = and in, and otherwise like the number 0.5
 
 So no result depends on the type that a reader has inferred from the first rows of a CSV file.
 """
@@ -22,7 +23,9 @@ from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.conditions.columns import Cell
+from tokenmill.data.conditions.number_texts import is_number_like, parse_amount, sorts_by_letters
 from tokenmill.data.conditions.syntax import NUMBER, ColumnTest
+from tokenmill.data.extraction.office.cells import parse_formatted_number
 from tokenmill.data.formats.cells import cell_parser
 
 _ORDERINGS: Mapping[str, Callable[[Any, Any], bool]] = {
@@ -58,6 +61,10 @@ def build_comparison(test: ColumnTest) -> Comparison:
         return _compare_booleans(test)
     if isinstance(test.values[0], Decimal):
         return _compare_numbers(test)
+    if test.operator != "=" and not _NUMBER.fullmatch(test.values[0]):
+        amount = parse_amount(test.values[0])
+        if amount is not None:
+            return _compare_numbers(ColumnTest(test.column, test.operator, (amount,)))
     parsed_times = [time for value in test.values if (time := _parse_time(str(value)))]
     return (
         _compare_times(test, parsed_times) if len(parsed_times) == len(test.values) else _compare_texts(test)
@@ -124,6 +131,9 @@ def _compare_numbers(test: ColumnTest) -> Comparison:
         text = (_read_text(cell) or "").strip()
         if _NUMBER.fullmatch(text):
             return test_exactly(Decimal(text))
+        amount = parse_formatted_number(text) if cell.has_number_format else parse_amount(text)
+        if amount is not None:
+            return test_exactly(amount)
         if _is_missing(cell):
             return None
         raise WrongTypeError("a number")
@@ -173,6 +183,8 @@ def _compare_times(test: ColumnTest, times: list[datetime]) -> Comparison:
 
 def _compare_texts(test: ColumnTest) -> Comparison:
     test_value = _build_predicate(test, test.values)
+    limit = str(test.values[0])
+    may_order_numbers = test.operator != "=" and is_number_like(limit)
 
     def compare(cell: Cell) -> bool | None:
         if cell.spelling and test.operator == "=":
@@ -180,8 +192,10 @@ def _compare_texts(test: ColumnTest) -> Comparison:
         if is_null(cell):
             return None
         # Refuse to order numbers as texts, where "10" would come before "3".
-        if isinstance(cell.value, str) and not cell.declared_type.startswith("decimal"):
-            return test_value(cell.value)
-        raise WrongTypeError("a text")
+        if not isinstance(cell.value, str) or cell.declared_type.startswith("decimal"):
+            raise WrongTypeError("a text")
+        if may_order_numbers and not sorts_by_letters(cell.value, limit) and is_number_like(cell.value):
+            raise WrongTypeError(f"a text that can be ordered against {limit!r} letter by letter")
+        return test_value(cell.value)
 
     return compare

@@ -13,6 +13,7 @@ from typing import Literal
 from tokenmill.config.values import nearest
 from tokenmill.data.conditions.columns import Cell, RowColumns
 from tokenmill.data.conditions.comparisons import WrongTypeError, build_comparison
+from tokenmill.data.conditions.number_texts import is_number_like
 from tokenmill.data.conditions.syntax import (
     ColumnTest,
     Condition,
@@ -24,11 +25,13 @@ from tokenmill.data.conditions.syntax import (
 )
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.formats.office import CONVERTED_KEY
 from tokenmill.errors import InputError
 
 _NULL = Cell()
 _MAX_NAMES = 100
 """Maximum number of column names that an error lists."""
+_WORKBOOK_TYPES = ("xlsx", "xlsm", "xltx", "xls", "ods", "ots")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,8 +151,7 @@ class Where(Filter, takes_batches=True):
                 where=f"block {self.name}, document {document.id}",
                 expected=str(error),
                 got=reprlib.repr(cell.value),
-                fix="write a string in single quotes, and a number, true or false without quotes; to treat "
-                "such cells as null: --set jobs.JOB.config.blocks.N.wrong_type=count",
+                fix=_advise_on_wrong_type(test, cell),
             ) from None
 
     def _build_missing_error(self, columns: Sequence[str], row: RowColumns, document: Document) -> InputError:
@@ -165,13 +167,35 @@ class Where(Filter, takes_batches=True):
         keeping_condition = " or ".join([*null_tests, condition])
         dropping_condition = " and ".join([*not_null_tests, condition])
         advice = nearest(columns[0], column_names) or "name one of these columns;"
+        fix = (
+            f"{advice} to keep the rows without the column, write the condition as "
+            f"{shlex.quote(keeping_condition)}; to drop them, as {shlex.quote(dropping_condition)}"
+        )
+        if document.metadata.get(CONVERTED_KEY) in _WORKBOOK_TYPES:
+            fix = (
+                "this workbook was read as one document; to test its rows, save it as .xlsx and pass "
+                f"--text-column NAME. Otherwise {fix}"
+            )
         return InputError(
             f"{'a file' if file else 'a row'} has no column {columns[0]!r}",
             where=f"block {self.name}, {place}",
             expected=", ".join(column_names),
-            fix=f"{advice} to keep the rows without the column, write the condition as "
-            f"{shlex.quote(keeping_condition)}; to drop them, as {shlex.quote(dropping_condition)}",
+            fix=fix,
         )
+
+
+def _advise_on_wrong_type(test: ColumnTest, cell: Cell) -> str:
+    """Return the fix for a cell that cannot be compared, without discarding numbers in another notation."""
+    may_be_notation = isinstance(cell.value, str) or test.operator != "="
+    if may_be_notation and is_number_like(str(cell.value)):
+        return (
+            "write a number without quotes, as in 1446.5, and a date as in '2024-01-31'; if the condition "
+            "already does, save the column in that notation, or read the .xlsx file instead of its CSV export"
+        )
+    return (
+        "write a word in single quotes, and a number, true or false without quotes; to treat such cells as "
+        "null: --set jobs.JOB.config.blocks.N.wrong_type=count"
+    )
 
 
 class Prefilter(Where, takes_batches=True):

@@ -10,11 +10,11 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
-from decimal import Decimal
 from typing import Any, NamedTuple
 
 from tokenmill.base.extras import optional
 from tokenmill.data.document import ByteSink
+from tokenmill.data.extraction.office.cells import parse_formatted_number
 from tokenmill.data.flat_tables.batches import RowBatch
 from tokenmill.data.flat_tables.survey import TablePlan, TableSurvey, parse_date
 from tokenmill.data.formats.cells import format_cell
@@ -26,8 +26,6 @@ _MAX_COLUMNS = 16_384
 _MAX_CHARACTERS = 32_767
 _MAX_INTEGER = 10**15 - 1
 """The largest integer that Excel keeps exactly. It replaces digits after the 15th with zeros."""
-_SHOWN_NUMBER = re.compile(r"(?P<sign>-?)\D*(?P<digits>\d[\d,]*(\.\d+)?(e[-+]\d+)?)\D*")
-"""Matches a number as the workbook reader formats it, possibly with a currency or a percent sign."""
 _NOT_IN_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]|_(?=x[0-9A-Fa-f]{4}_)")
 """Matches what must be escaped as in ``_x000B_``.
 
@@ -120,11 +118,8 @@ def _parse_shown(text: str) -> object:
         return text == "TRUE"
     if re.fullmatch(r"([01]\d|2[0-3])(:[0-5]\d){2}(\.\d{6})?", text):
         return datetime.time.fromisoformat(text)
-    match = _SHOWN_NUMBER.fullmatch(text)
-    if match is None:
-        return parse_date(text)
-    number = Decimal(match["sign"] + match["digits"].replace(",", ""))
-    return number / 100 if text.endswith("%") else number
+    number = parse_formatted_number(text)
+    return parse_date(text) if number is None else number
 
 
 def _check_limit(count: int, limit: int, unit: str, where: str) -> None:

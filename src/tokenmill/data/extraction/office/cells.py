@@ -21,6 +21,8 @@ match without a group.
 """
 _AMOUNT = lazy_pattern(r"([^#0?]*)([#0,]*[#0])(?:\.(0*)#*)?([^#0?,%]*)")
 """Splits a number format into its prefix, integer digits, fixed decimal places and suffix."""
+_FORMATTED_NUMBER = lazy_pattern(r"(?P<sign>-?)\D*(?P<digits>\d[\d,]*(\.\d+)?(e[-+]\d+)?)\D*")
+"""Matches a result of ``format_number``, possibly with a currency or a percent sign."""
 
 
 def unescape_text(text: str) -> str:
@@ -56,6 +58,15 @@ def format_number(value: float, number_format: str) -> str:
         return f"{value:.15g}"
     has_zeros = not number_format.strip("0")  # as for postal codes
     return str(value).zfill(len(number_format) if has_zeros else 0)
+
+
+def parse_formatted_number(text: str) -> Decimal | None:
+    """Return the number that ``format_number`` has turned into a text, or None for a date or a boolean."""
+    match = _FORMATTED_NUMBER.fullmatch(text)
+    if match is None:
+        return None
+    number = Decimal(match["sign"] + match["digits"].replace(",", ""))
+    return number / 100 if text.endswith("%") else number
 
 
 @functools.lru_cache(maxsize=1024)
