@@ -399,11 +399,11 @@ def test_a_large_text_file_is_read_in_parts(write, name, pack):
 @pytest.mark.parametrize(
     ("name", "content", "kind", "words"),
     [
-        ("a.csv", b"text\nOne\nTwo,three\n", "auto", "in_part (1 columns)"),
-        ("a.jsonl", b'{"text": "One"}\n{"te', "documents", "in_part (1 json)"),
-        ("a.jsonl.gz", gzip.compress(ROWS)[:20], "documents", "damaged (1 cut_off)"),
+        ("a.csv", b"text\nOne\nTwo,three\n", "auto", "in_part (1 columns, first: 2 fields, 1 columns)"),
+        ("a.jsonl", b'{"text": "One"}\n{"te', "documents", "in_part (1 json, first: "),
+        ("a.jsonl.gz", gzip.compress(ROWS)[:20], "documents", "damaged (1 cut_off, first: "),
         ("a.parquet", b"PAR1 and no more", "documents", "damaged"),
-        ("a.txt", b"x" * 2000, "documents", "damaged (1 too_long)"),
+        ("a.txt", b"x" * 2000, "documents", "damaged (1 too_long, first: more than 1000 bytes)"),
         ("a.txt", b"\n", "documents", "no_text"),
     ],
     ids=range(6),

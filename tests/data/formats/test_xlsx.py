@@ -12,9 +12,9 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.formats import stored_sheets, xlsx
 from tokenmill.data.formats.account import Account, SheetStore
 from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.errors import InputError
+from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.jobs.job import Job, Piece
 
 SHEET = "xl/worksheets/sheet1.xml"
 
@@ -212,3 +212,17 @@ def test_driver_deletes_the_stored_sheets_that_jobs_have_left(tmp_path):
     (sheets / f"{'0' * 64}.zst").write_text("personal data")
     run_recipe(recipe, str(tmp_path / "run"), LocalExecutor())
     assert not sheets.exists()
+
+
+@pytest.mark.parametrize(("last_cell", "problem"), [("=2+2", "contain no documents"), (4, "too much")])
+def test_error_for_formulas_without_values_names_the_cell_and_the_fix(tmp_path, last_cell, problem):
+    book = openpyxl.Workbook()
+    for row in [["text", "n"], ["One.", "=1+1"], ["Two.", last_cell]]:
+        book.active.append(row)
+    book.save(tmp_path / "a.xlsx")
+    account = Account()
+    read(tmp_path / "a.xlsx", account)
+    with pytest.raises(FormatError, match=problem) as caught:
+        account.check(Job(name="clean", entry="tokenmill.data.pipeline.run"))
+    assert "the formula in B2 has no value" in caught.value.got
+    assert caught.value.fix.startswith("open the workbook in a spreadsheet program")

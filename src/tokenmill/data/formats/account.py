@@ -30,6 +30,22 @@ _MAX_INVALID_SHARE = 0.01
 """Share of texts with invalid bytes above which another encoding is suspected."""
 _MAX_STRAY_SEQUENCES = 10
 """Number of invalid byte sequences above which the whole file is checked, however many texts it has."""
+_DAMAGE_REMEDY = "obtain the files again, or remove them from the input"
+_TEXT_REMEDY = "name the column that has the text: --text-column NAME"
+_REMEDIES = {
+    "cell": "open the workbook in a spreadsheet program, correct any cells with errors, and save it, which "
+    "stores the values of its formulas",
+    "columns": "give each row as many fields as the header, and quote fields that contain the delimiter",
+    "json": "save one complete JSON object in each line",
+    "no_object": "save each row as a JSON object",
+    "no_text": _TEXT_REMEDY,
+    "text_type": _TEXT_REMEDY,
+    "too_long": "save a JSON table with one row in each line, or allow longer records: "
+    "--set jobs.{job}.config.reader.max_line_bytes=N",
+    "cut_off": _DAMAGE_REMEDY,
+    "damaged": _DAMAGE_REMEDY,
+}
+"""The fix for broken records, by their reason."""
 
 
 def _format_files(files: dict[str, str]) -> str:
@@ -174,6 +190,10 @@ class Account:
     progress: ReadProgress | None = None
     """Reports the progress of reading."""
     _replaced: _Replaced = field(default_factory=_Replaced)
+    _examples: dict[str, str] = field(default_factory=dict)
+    """The place and the problem of the first broken record, by reason."""
+    _first_detail: str = ""
+    """The problem of the first broken record in the file range that is being read."""
 
     @property
     def packs_texts(self) -> bool:
@@ -272,7 +292,7 @@ class Account:
         self.lost_bytes = lost_bytes_before
         if has_text:
             self.files.accepted.add(piece.url)
-        detail = f"({_format_counts(faults)})" if faults else ""
+        detail = f"({self._describe_counts(faults)})" if faults else ""
         if not has_text and piece.end - piece.start >= piece.num_bytes:
             self.skip_file(piece, "damaged" if faults else "no_text", detail)
         elif faults:
@@ -289,6 +309,9 @@ class Account:
         Raises:
             FormatError: ``is_strict`` is set.
         """
+        if reason not in self.broken:
+            self._examples[reason] = f"{where}: {detail or reason}"
+        self._first_detail = self._first_detail or detail
         self.broken[reason] = self.broken.get(reason, 0) + count
         if reason == "cut_off":
             self.lost_files[where] = "ends too early"
@@ -310,6 +333,7 @@ class Account:
         documents_before = self.documents
         counts_before = Counter(self.broken) + Counter(self.skipped)
         self._replaced = replaced = _Replaced()
+        self._first_detail = ""
         yield
         if piece.url in self.files.skipped:
             return
@@ -326,9 +350,19 @@ class Account:
         # is a file without any records.
         is_pdf_or_empty = all(reason.startswith("pdf_") for reason in counts)
         if not is_pdf_or_empty and not num_documents and piece.end - piece.start >= piece.num_bytes:
-            self.lost_files[piece.url] = _format_counts(counts)
+            self.lost_files[piece.url] = self._describe_counts(counts)
         if replaced.counts.is_other_encoding and replaced.texts > _MAX_INVALID_SHARE * num_documents:
             self.other_encodings.add(piece.url)
+
+    def _describe_counts(self, counts: Counter[str]) -> str:
+        """Format the counts of the file that is being read, with the problem of its first broken record."""
+        example = f", first: {self._first_detail}" if self._first_detail else ""
+        return _format_counts(counts) + example
+
+    def _list_remedies(self, job: Job) -> list[str]:
+        """Return the known fixes for the broken records, beginning with the most frequent reason."""
+        reasons = (reason for reason, _ in self.count_broken().most_common() if reason in _REMEDIES)
+        return list(dict.fromkeys(_REMEDIES[reason].format(job=job.name) for reason in reasons))
 
     def replace(self, data: bytes) -> None:
         """Record a text that is invalid UTF-8, and was decoded with U+FFFD."""
@@ -351,12 +385,7 @@ class Account:
         where = f"job {job.name}"
         setting = f"--set jobs.{job.name}"
         if self.lost_files and not job.tolerance.lost_files:
-            remedy = "obtain them again, or remove them from the input"
-            if "too_long" in self.broken:
-                remedy = (
-                    "save a JSON table with one row in each line, or allow longer records: "
-                    f"{setting}.config.reader.max_line_bytes=N"
-                )
+            remedy = "; ".join(self._list_remedies(job)) or "repair the files, or remove them from the input"
             raise FormatError(
                 "some input files contain no documents, or end too early",
                 where=where,
@@ -370,12 +399,15 @@ class Account:
             total = self._count_records()
             if self.why_no_text and set(broken) == {"no_text"}:
                 raise self.why_no_text
+            got = f"{_format_counts(broken)}; {self.lost_bytes:,} bytes lost to damage"
+            examples = [self._examples[reason] for reason in broken if reason in self._examples]
+            remedy = "; ".join(self._list_remedies(job)) or "repair the files"
             raise FormatError(
                 "too much of the input cannot be read",
                 where=where,
                 expected=f"at most {share:.3g} of {total:,} records and of {self.num_bytes:,} bytes",
-                got=f"{_format_counts(broken)}; {self.lost_bytes:,} bytes lost to damage",
-                fix="repair the files named in the attempt's log, or continue without these records: "
+                got="\n    ".join([got, *examples[:_MAX_SHOWN]]),
+                fix=f"{remedy}; to continue without these records, which the attempt's log names: "
                 f"{setting}.tolerance.broken_share=1",
             )
 
