@@ -103,3 +103,12 @@ def test_document_funnel_separates_blocks_whose_names_share_a_prefix():
 def test_document_funnel_uses_the_output_count_when_no_input_count_exists():
     [row] = funnel_of([job("x", {}, {"x/documents_out": 3})])
     assert (row["documents_in"], row["documents"]) == (3, 3)
+
+
+def test_line_of_a_where_job_names_the_rows_that_its_prefilter_has_dropped(capsys):
+    clean = job("clean", {"prefilter": "x > 1"}, counted("where", 9, 4, not_met=3, unknown=2))
+    where = job("where", {"blocks": [{"kind": "where", "condition": "x > 1"}]}, counted("where", 4, 4))
+    print_funnel(funnel_of([clean, where | {"inputs": {"documents": "clean.documents"}}]))
+    assert capsys.readouterr().out.endswith("4  already dropped 5 in clean\n")
+    print_funnel(funnel_of([clean, where | {"inputs": {"documents": "other.documents"}}]))
+    assert capsys.readouterr().out.endswith("4  100% kept\n")

@@ -53,8 +53,22 @@ def funnel_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
         content = [] if only_copies else _count_content(counters)
         if content:
             row["content"] = content
+        if prefiltered := _find_prefiltered(job, jobs):
+            row["prefiltered"] = prefiltered
         rows.append(row)
     return rows
+
+
+def _find_prefiltered(job: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> dict[str, int]:
+    """Return how many documents the jobs before ``job`` have dropped by its condition, by their names."""
+    condition = list_conditions(job["config"]).get("where")
+    parents = {source.partition(".")[0] for source in job.get("inputs", {}).values()}
+    counts: Counter[str] = Counter()
+    for parent in jobs:
+        if condition and parent["name"] in parents and parent["config"].get("prefilter") == condition:
+            drops = _list_counts(parent["counters"], "where/dropped/")
+            counts[parent["name"]] = sum(count for _, count in drops)
+    return dict(+counts)
 
 
 def _count_content(counters: Mapping[str, float]) -> list[dict[str, Any]]:
@@ -147,6 +161,13 @@ def list_configured_blocks(config: Mapping[str, Any]) -> list[Mapping[str, Any]]
     if not isinstance(listed, list | tuple):
         return []
     return [block for block in listed if isinstance(block, Mapping)]
+
+
+def list_conditions(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return the conditions of a job's prefilter and ``where`` blocks, by their names in the counters."""
+    blocks = [block for block in list_configured_blocks(config) if block.get("kind") == "where"]
+    conditions = filter(None, [config.get("prefilter"), *(block.get("condition") for block in blocks)])
+    return {f"where_{number}" if number > 1 else "where": text for number, text in enumerate(conditions, 1)}
 
 
 def blocks_of(counters: Mapping[str, float], config: Mapping[str, Any]) -> list[dict[str, Any]]:

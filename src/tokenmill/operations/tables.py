@@ -217,6 +217,9 @@ def print_funnel(
         if num_out > num_in:
             # Say why more documents came out than went in.
             note = "copies included" if has_copies else "long ones split"
+        elif num_out == num_in and "prefiltered" in row:
+            drops = ", ".join(f"{count:,} in {job}" for job, count in row["prefiltered"].items())
+            note = f"already dropped {drops}"
         else:
             note = f"{num_out / num_in:>4.0%} kept" if num_in else "none kept"
         counts = f"  {row['name']:<{width}}  {num_in:>9,} -> {num_out:>9,}  {note}"
