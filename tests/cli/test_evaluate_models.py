@@ -2,6 +2,7 @@
 
 import asyncio
 import csv
+import html
 import json
 import shutil
 from pathlib import Path
@@ -458,3 +459,29 @@ def test_perplexity_documents_may_be_named_like_splits_or_benchmarks() -> None:
     invoke(*words)
     Path("notes/other.jsonl").write_text('{"number": 1}\n')
     assert "notes/other.jsonl" in invoke(*words, code=1).stderr
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    ("tasks", "has_note"),
+    [
+        ("rows.jsonl", True),
+        ("piqa --chat --shots 0", True),
+        ("rows.jsonl --system Hi", False),
+        ("own.jsonl", False),
+    ],
+)
+def test_evaluate_notes_a_default_system_prompt_that_only_one_chat_template_adds(tasks, has_note) -> None:
+    default = "{% if messages[0].role != 'system' %}System: Be kind.\n{% endif %}"
+    turns = "{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}"
+    Path("chat/chat_template.jinja").write_text(default + turns)
+    Path("plain/chat_template.jinja").write_text(
+        "{% for m in messages %}<|{{ m.role }}|>{{ m.content }}{% endfor %}"
+    )
+    row = {"prompt": "a", "completion": "b"}
+    Path("rows.jsonl").write_text(json.dumps(row))
+    Path("own.jsonl").write_text(json.dumps(row | {"system": "Sort."}))
+    printed = evaluate("chat", "plain", "--tasks", *tasks.split(), "--max-new-tokens", 1, "--run-dir", "run")
+    for text in (" ".join(printed.split()), html.unescape(Path("run/scores.html").read_text())):
+        assert ("prompts differ" in text) == has_note
+        assert ('chat gets "Be kind.", and plain gets none' in text) == has_note

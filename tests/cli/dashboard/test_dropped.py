@@ -87,3 +87,15 @@ def test_original_in_an_earlier_run_is_shown_only_while_that_run_is_served_and_h
     assert list_names(show(catalog, "new", "duplicate_of_earlier")) == ["old-1", "new-1"]
     run_cli("remove", tmp_path / "old", "--id=old-1", "--yes")
     assert "old-1" not in list_names(show(catalog, "new", "duplicate_of_earlier"))
+
+
+def test_rows_dropped_by_a_condition_show_it_with_their_masked_values(tmp_path):
+    rows = [f"{make_text(number)},{share},ann@kettlefirm.de" for number, share in enumerate(["6%", "70%"])]
+    (tmp_path / "rows.csv").write_text("\n".join(["text,share,by", *rows]))
+    options = [f"--data={tmp_path}/rows.csv", f"--run-dir={tmp_path}/run", "--executor=local", "--remove-pii"]
+    run_cli("run", "documents", *options, "--where=share >= 0.5 and by != 'bob@kettlefirm.de'")
+    query = {"run": "run", "view": "dropped", "job": "clean", "reason": "where: not_met"}
+    page = "".join(render_view(RunCatalog([str(tmp_path)]), Query(query.items()))["parts"])
+    assert "Condition: share &gt;= 0.5 and by" in page
+    assert "share: 6% · by: [email]" in page
+    assert "kettlefirm" not in page

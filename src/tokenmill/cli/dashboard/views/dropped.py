@@ -11,10 +11,14 @@ from typing import Any
 from tokenmill.cli.dashboard.caching import RecentResults
 from tokenmill.cli.dashboard.open_run import OpenRun
 from tokenmill.cli.dashboard.query import Query
+from tokenmill.data.conditions.columns import RowColumns
+from tokenmill.data.conditions.syntax import list_tests, parse_condition
 from tokenmill.data.document import Document
+from tokenmill.data.formats.cells import format_cell
 from tokenmill.data.inspect.dropped import MAX_CHARACTERS, DroppedPage, DropSelection
 from tokenmill.data.inspect.page import render_document, render_pair
 from tokenmill.errors import InputError
+from tokenmill.operations.funnel import list_conditions
 from tokenmill.run_folder.files.paths import find_run
 from tokenmill.run_folder.masking import Mask, read_masks
 from tokenmill.run_folder.removals import list_removal_files, refuse_unfinished
@@ -23,6 +27,8 @@ from tokenmill.run_folder.reporting.units import counted
 
 _MAX_SEARCHES = 4
 """The number of a run's pages of documents that stay in memory."""
+_MAX_CELL_CHARACTERS = 200
+"""A longer cell is not shown. It is not shortened, since a mask may miss a part of an address."""
 _NEVER_STORED = "writer: removed"
 """The reason for documents that a removal has kept out of the run."""
 
@@ -67,6 +73,11 @@ class _Search:
         start = (self._query.count("file"), self._query.count("position"))
         self._page = DroppedPage(folders, self._selection, *start)
         self._parts: list[Html] = []
+        block = self._selection.reason.partition(": ")[0]
+        conditions = (list_conditions(folder.job.config).get(block) for folder in folders)
+        self._conditions = list(dict.fromkeys(filter(None, conditions)))
+        tests = (test for condition in self._conditions for test in list_tests(parse_condition(condition)))
+        self._tested_columns = list(dict.fromkeys(test.column for test in tests))
         # Survivors may be documents of earlier runs, whose removals and masks apply too.
         original_runs = {find_run(file.url) for file in self._page.originals.files}
         earlier_runs = sorted(original_runs - {"", self._run.url})
@@ -93,6 +104,8 @@ class _Search:
         counter = selection.reason.replace(": ", "/dropped/", 1)
         count = sum(self._run.now.jobs[job].status.counters.get(counter, 0) for job in self._jobs)
         facts = [f"{counted(int(count), 'document')} dropped by {', '.join(self._jobs)}."] if count else []
+        conditions = map(self._mask.text, self._conditions) if self._mask else self._conditions
+        facts += [f"Condition: {condition}." for condition in conditions]
         if selection.source:
             facts.append(f"Only those of the source {selection.source} are shown.")
         if selection.content:
@@ -106,8 +119,21 @@ class _Search:
             content = render_pair(self._render_survivor(document), document, MAX_CHARACTERS)
         else:
             content = render_document(document, MAX_CHARACTERS)
+        if self._tested_columns:
+            content = join(content, self._render_tested_cells(document))
         part = tag("section.document", content)
         return self._mask.markup(part) if self._mask else part
+
+    def _render_tested_cells(self, document: Document) -> Html:
+        """Render a row's values in the columns that the condition names."""
+        row = RowColumns(document)
+        shown = []
+        for column in self._tested_columns:
+            cell = row.find(column)
+            text = (cell.spelling or format_cell(cell.value)) if cell else ""
+            if len(text) <= _MAX_CELL_CHARACTERS:
+                shown.append(f"{column}: {text or 'null'}")
+        return tag("p.quiet", " · ".join(shown))
 
     def _render_survivor(self, dropped: Document) -> Html:
         survivor = self._page.get_survivor(dropped)
