@@ -34,6 +34,11 @@ def test_evaluation_shards_with_different_settings_cannot_be_merged(change):
         merge_headers({"0": OLD, "1": NEW | change}, "details")
 
 
+def test_system_texts_of_shards_are_joined_although_an_older_shard_has_none():
+    headers = {text: NEW | {"system_texts": {"a": [text]}} for text in ("y", "x")}
+    assert merge_headers({"0": OLD, **headers}, "details")["system_texts"] == {"a": ["x", "y"]}
+
+
 def test_evaluation_journal_key_stays_the_same_after_an_upgrade():
     assert dump_journal_key(OLD | {"code_version": "0.5.0"}) == storage.dump_json(OLD)
 

@@ -112,8 +112,8 @@ class ModelBackend:
     def ask(self, questions: Sequence[Question]) -> Iterator[Record]:
         """Answer questions of any kind, and yield each record as soon as it is ready."""
         if self.for_own_rows is not None:
-            yield from self.for_own_rows.ask([question for question in questions if self._is_own(question)])
-            questions = [question for question in questions if not self._is_own(question)]
+            yield from self.for_own_rows.ask([question for question in questions if self.is_own(question)])
+            questions = [question for question in questions if not self.is_own(question)]
         items = [question for question in questions if isinstance(question, Item)]
         problems = [question for question in questions if isinstance(question, Problem)]
         texts = [question for question in questions if isinstance(question, HeldoutText)]
@@ -132,7 +132,7 @@ class ModelBackend:
                 problems, local_generator(self.engine, self.tokenizer, self.writing), self.writing
             )
 
-    def _is_own(self, question: Question) -> bool:
+    def is_own(self, question: Question) -> bool:
         """Return whether a question comes from the user's own data, not from a published benchmark."""
         is_conversation = not isinstance(question, HeldoutText) and question.chat is not None
         return is_conversation or question.task in self.own_tasks

@@ -29,6 +29,7 @@ from tokenmill.evaluation.questions import (
     read_questions,
 )
 from tokenmill.evaluation.shard_header import make_header, make_journal_key
+from tokenmill.evaluation.system_texts import find_system_texts
 from tokenmill.inference.engine import task_engine
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 
@@ -55,6 +56,9 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
         header = make_header(config, backend, benchmarks)
         check_template(backend, questions, task)
         records = evaluate_resumably(questions, backend, task, make_journal_key(header))
+        # Added last, so that it is no part of the journal's key.
+        if system_texts := find_system_texts(backend, questions):
+            header["system_texts"] = system_texts
     if task.rank == 0:
         update_counters(records, task)
     return header, records

@@ -46,6 +46,12 @@ def merge_headers(headers: Mapping[str, Record], what: str) -> Record:
             merged[key] = ", ".join(sorted(values))
     if sources:
         merged["sources"] = sources
+    system_texts: dict[str, list[str]] = {}
+    for header in headers.values():
+        for task, texts in header.get("system_texts", {}).items():
+            system_texts[task] = sorted({*system_texts.get(task, ()), *texts})
+    if system_texts:
+        merged["system_texts"] = system_texts
     return merged | {"metrics": metrics}
 
 
@@ -59,7 +65,8 @@ def dump_journal_key(header: Record) -> bytes:
 
 def _dump_settings(header: Record, metrics: Mapping[str, str]) -> str:
     """Serialize the parts of a header that must be equal in all shards."""
-    settings = {key: value for key, value in header.items() if key not in (*_VARYING_KEYS, "sources")}
+    ignored_keys = (*_VARYING_KEYS, "sources", "system_texts")
+    settings = {key: value for key, value in header.items() if key not in ignored_keys}
     settings["metrics"] = {**metrics, **header.get("metrics", {})}
     config = {"as_chat": False, **upgrade_options(header["config"])}  # a stored header may lack the option
     if "writing" in config:

@@ -16,6 +16,7 @@ A *details* file (version 1) is JSON lines: a header, then one record per item, 
 Some tasks have further keys:
 
 - Generative tasks have the counts and warnings from ``diagnosis``.
+- ``system_texts`` lists the system texts of the rendered chats, as the module of that name finds them.
 - ``isolation`` lists the sandbox isolations under which generated code ran.
 - ``adapted_fields`` maps each request field that an endpoint rejected to the name sent instead, or null.
 - Classification tasks have the metric ``macro_f1``, and ``confusions``, a list of
@@ -108,6 +109,8 @@ def summarise(header: Record, records: Sequence[Record], *, classifies: bool = T
     for name, summary in tasks.items():
         if metric := find_primary_metric(header, name):
             summary["metric"] = metric
+        if system_texts := header.get("system_texts", {}).get(name):
+            summary["system_texts"] = system_texts
         if summary["kind"] == "written":
             summary.update(diagnosis.diagnose(records_by_task[name], summary))
         if classifies:

@@ -125,6 +125,16 @@ def test_the_best_model_is_compared_with_the_second_best():
     assert "router@10. Its lead over the second best, router@20, is significant: +" in verdict
 
 
+def test_trained_system_prompt_that_equals_the_default_of_another_template_gets_no_note():
+    results, comparison = compare(draw_models(200, 3, [0.1, 0.8]))
+    for result in results.values():
+        result["tasks"]["route"]["system_texts"] = ["Route."]
+    for options in ({}, {"think": False}):
+        results["base"]["model"] = {"prompt": {"system_prompt": "Route.", "chat_template_kwargs": options}}
+        notes = score_table.describe_comparison(results, comparison)
+        assert any("prompts differ" in note for note in notes) == bool(options)
+
+
 def test_stored_answers_do_not_count_as_a_model_with_another_prompt():
     results, comparison = compare(draw_models(200, 3, [0.1, 0.8]))
     results["base"]["model"] = {"name": "guess", "column": "guess"}

@@ -60,7 +60,8 @@ _FIXES = {
     "--set 'jobs.JOB.config.only_columns=[input_ids,labels]'",
     "unknown_token": "tokenize the rows with this model's tokenizer, or pass them as text",
     "template_without_tools": "use a template with tools: --chat-template chatml if the model has "
-    "<|im_start|>, else --chat-template plain",
+    "<|im_start|>, else --chat-template plain. Both drop any default system prompt of the model's "
+    "template; to keep it, pass its text as --system TEXT",
 }
 OVERLAP_COUNTER = "rows_also_in_eval_data"
 OVERLAP_WARNING = (

@@ -11,7 +11,6 @@ If a terminal is still too narrow, only the primary metrics keep their differenc
 then continue in a further block, which repeats the names of the rows.
 """
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -28,6 +27,7 @@ _PAGE_WIDTH = 150
 """Number of characters that fit into a line of the HTML page."""
 _MAX_VERDICTS = 3
 _MAX_NOTES = 4
+_MAX_QUOTED_CHARACTERS = 100
 _NUM_NAMING_COLUMNS = 2  # the benchmark and the metric
 
 _Column = list[str]
@@ -154,17 +154,8 @@ def describe_comparison(models: Models, comparison: Comparison) -> list[str]:
             f"Differences are paired by item, with {100 * comparison.confidence:g} % confidence intervals; "
             "* marks an interval that excludes 0."
         )
-    # Stored answers come from a column, and were not prompted here.
-    described_models = [result.get("model", {}) for result in models.values()]
-    prompts = {
-        json.dumps(model.get("prompt"), sort_keys=True) for model in described_models if "column" not in model
-    }
-    if len(prompts) > 1:
-        notes.append(
-            "The models' prompts differ on your own rows, since each model gets the system prompt and the "
-            "template options that it was trained with. To give all models one system prompt, add "
-            "--system TEXT."
-        )
+    if prompt_note := _describe_prompts(models):
+        notes.append(prompt_note)
     rows = {(row.benchmark, row.metric): row for row in scorecard.rows_of(models)}
     # Name the best model on each benchmark's first metric. With many benchmarks, do so only for the mean.
     verdicts: dict[str, Difference] = {}
@@ -173,6 +164,45 @@ def describe_comparison(models: Models, comparison: Comparison) -> list[str]:
     if len(verdicts) > _MAX_VERDICTS:
         verdicts = {name: gain for name, gain in verdicts.items() if name == scorecard.MEAN}
     return notes + [_describe_best(gain, rows[gain.benchmark, gain.metric]) for gain in verdicts.values()]
+
+
+def _describe_prompts(models: Models) -> str:
+    """Return a note if the models got different system prompts or template options, and otherwise ""."""
+    # Stored answers come from a column, and were not prompted here.
+    prompted = {name: result for name, result in models.items() if "column" not in result.get("model", {})}
+    texts_by_task: dict[str, dict[str, list[str]]] = {}
+    for name, result in prompted.items():
+        for task, entry in result["tasks"].items():
+            if "system_texts" in entry:
+                texts_by_task.setdefault(task, {})[name] = entry["system_texts"]
+    for task, texts_by_model in texts_by_task.items():
+        (first, first_texts), *others = texts_by_model.items()
+        for other, texts in others:
+            if texts != first_texts:
+                return (
+                    f"The models' system prompts differ on {task}, which alone can change the scores: "
+                    f"{first} gets {_quote(first_texts, texts)}, and {other} gets "
+                    f"{_quote(texts, first_texts)}. A system prompt comes from the model's fine-tuning or "
+                    "its chat template. To give all models the same one on your own rows, add --system TEXT."
+                )
+    # An endpoint and older results have no rendered texts, so their options are compared instead.
+    is_rendered = any(len(texts_by_model) == len(prompted) for texts_by_model in texts_by_task.values())
+    prompts = [result.get("model", {}).get("prompt", {}) for result in prompted.values()]
+    if is_rendered:
+        prompts = [prompt.get("chat_template_kwargs", {}) for prompt in prompts]
+    if all(prompt == prompts[0] for prompt in prompts):
+        return ""
+    return (
+        "The models' prompts differ on your own rows, since each model gets the system prompt and the "
+        "template options that it was trained with. To give all models one system prompt, add --system TEXT."
+    )
+
+
+def _quote(texts: Sequence[str], other_texts: Sequence[str]) -> str:
+    """Quote the start of a model's system text, if possible of one that the other model does not get."""
+    text = next((text for text in texts if text not in other_texts), texts[0])
+    ending = " …" if len(text) > _MAX_QUOTED_CHARACTERS else ""
+    return f'"{text[:_MAX_QUOTED_CHARACTERS]}{ending}"' if text else "none"
 
 
 def _describe_best(gain: Difference, row: ScorecardRow) -> str:

@@ -31,11 +31,13 @@ from tokenmill.evaluation.harness.folder import (
     readable,
     split_conversations,
 )
+from tokenmill.evaluation.harness.grading import result_name
 from tokenmill.evaluation.headers import dump_journal_key
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.questions import make_task_manager
 from tokenmill.evaluation.scoring import encode_choices, windows
 from tokenmill.evaluation.shard_header import make_header
+from tokenmill.evaluation.system_texts import SYSTEM_ROLES, render_system_texts
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.api.prompts import unprompted_text
 from tokenmill.inference.configs import EngineConfig
@@ -84,9 +86,20 @@ def answer_shard(
         }
         questions: Sequence[Any] = items
         records = evaluate_resumably(questions, _Backend(**vars(backend)), task, dump_journal_key(header))
+        # Added last, so that it is no part of the journal's key.
+        if system_texts := render_system_texts(backend.choice_tokenizer, _list_chats(items)):
+            header["system_texts"] = system_texts
     if task.rank == 0:
         update_counters(records, task)
     return header, records
+
+
+def _list_chats(items: Sequence[HarnessItem]) -> Iterator[tuple[str, bool]]:
+    """Yield the task of each conversation in the items, and whether it has its own system message."""
+    for item in items:
+        for part in split_conversations(item.requests[0]["text"]):
+            if not isinstance(part, str):
+                yield result_name(item.task), part["messages"][0]["role"] in SYSTEM_ROLES
 
 
 class _Backend(ModelBackend):
