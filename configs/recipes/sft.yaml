@@ -21,7 +21,8 @@ inputs:
   eval_data: []        # validation rows; without them, a share of the data is held out
 
 options: [lr, epochs, steps, batch-size, max-length, lora, lora-rank, qlora, chat-template, prompt-column,
-          completion-column, system, encoding, save-steps, fsdp, keep-best, judge, tasks, suite, report-to, seed]
+          completion-column, system, encoding, save-steps, fsdp, heldout-examples, keep-best, judge, tasks, suite,
+          report-to, seed]
 
 jobs:
   examples:

@@ -210,11 +210,19 @@ class Offline:
             return {}
         with evaluation_mode(self._model.chunks):
             run_examples, loss = self._objective(self._model, batch)
+        meter = self._task.progress_meter()
+        num_done = 0
 
         def measure(number: int, outputs: Sequence[Tensor]) -> Terms:
+            nonlocal num_done
+            # The other data parallel ranks measure as many rows meanwhile.
+            num_done = min(num_done + self._model.layout.dp.size, len(run_examples))
+            # No time left is reported, since it would be shown as that of the whole job.
+            meter.update(f"measuring the held-out loss, {num_done:,} of {len(run_examples):,} rows")
             return {**loss(number, outputs), **self._measure_row(batch, number, outputs)}
 
         sums, shares = probes.run_by_row(self._model, run_examples, measure)
+        meter.finish("measured the held-out loss")
         metrics = {name: value for name, value in sums.items() if name not in (PREFERENCE, CHOSEN_LOSS)}
         if len(run_examples) != len(batch):  # a user's objective whose terms are not those of the rows
             if self._config.keep_best or self._config.early_stopping_patience:

@@ -204,6 +204,11 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "examples:heldout_share tokens:heldout_share",
         "validation-split val-split val-size test-size",
     ),
+    "heldout-examples": StandardOption(
+        "N",
+        "Maximum number of held-out rows in each validation; 0 turns it off.",
+        "training:heldout_examples",
+    ),
     "logging-steps": StandardOption(
         "N", "Steps between log lines.", "training:log_every_steps", "log-interval"
     ),
