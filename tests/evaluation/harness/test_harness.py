@@ -273,6 +273,17 @@ def test_reasoning_is_removed_before_lm_eval_stop_strings_and_filters_apply(defi
     assert "within their reasoning" in entry["warnings"][0]
 
 
+def test_lm_eval_results_have_the_default_system_prompt_of_the_chat_template(
+    trained_model: TrainedModel, define: Define, tmp_path: Path
+) -> None:
+    template = tmp_path / "chat_template.jinja"
+    template.write_text("<|start|>system\nBe kind.<|end|>" + TEMPLATE)
+    model = replace(trained_model, tokenizer=(*trained_model.tokenizer, *pieces_of(template)))
+    written = write_requests(define("sums", WRITE, SUMS, as_chat=True, limit=2))
+    results, _ = evaluate(model, written, tmp_path / "work", num_shards=2)
+    assert results["tasks"]["sums"]["system_texts"] == ["Be kind."]
+
+
 def test_lm_eval_gen_prefix_prefills_the_assistant_turn(define: Define) -> None:
     _, _, prompts = scripted(define("sums", WRITE + "gen_prefix: It is", SUMS, as_chat=True), " 1")
     assert prompts[0] == "<|start|>user\n0 + 1?<|end|><|start|>assistant\nIt is"
