@@ -49,6 +49,7 @@ _SHRINKING = (
         "fewer and shorter completions",
     ),
     (_REAL_RUN + "batch .*--samples", ["--samples 2", "--max-new-tokens 4"], "fewer and shorter samples"),
+    (_REAL_RUN + "batch .*--samples", ["--temperature 2"], "the small model would write only spaces"),
     (_REAL_RUN + "batch .*--keep ", ["--set score.keep_cut_off=true"], "the short samples are cut off"),
     (_REAL_RUN + "batch .*--min-score", ["--min-score -1"], "the small model gets no answer right"),
     (r"tokenmill evaluate .*--limit", ["--limit 2"], "fewer items"),
