@@ -62,7 +62,7 @@ def test_document_funnel_counts_unreadable_records_and_prints_the_top_drop_reaso
         ["-30", "a:", "r"],
         ["-5", "a:", "s"],
         ["-4", "a:", "t"],
-        ["-1", "for", "other"],
+        ["-1", "a:", "u"],
     ]
     assert second.split() == ["second", "0", "->", "0", "none", "kept"]
     print_funnel([])

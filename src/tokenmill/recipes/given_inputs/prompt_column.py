@@ -56,9 +56,9 @@ def use_prompt_column(draft: RecipeDraft) -> RecipeDraft:
         )
         # The model's training decides first, and then the usual names. But a folder's column `text` is
         # always read, since another column would restart the jobs of stored runs.
+        searched = files if usual_column else paths
         trained_column = _find_shared_column(
-            find_trained_prompts(path, trained, sheet, encoding)
-            for path in (files if usual_column else paths)
+            find_trained_prompts(path, trained, sheet, encoding) for path in searched
         )
         column = trained_column or usual_column
         if not column:
