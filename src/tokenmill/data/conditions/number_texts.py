@@ -23,9 +23,18 @@ _MONTH = r"(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]{0,6}"
 _NUMBER_LIKE = lazy_pattern(rf"(?:[A-Z]{{1,3}}|{_MONTH})?\W*+\d(?:[\d\WT]|{_MONTH})*+[^\W\d]{{0,4}}\W*")
 """Matches a number with a short unit, a date or a time, in any notation."""
 _NEVER_SORTED = lazy_pattern(
-    rf"^\D{{0,4}}\(|^\W*-|^\d\d?([./-]\d\d?[./-]\d|[./-]\d{{4}}$|/)|{_MONTH}|(?i:[ap]m)$"
+    rf"^\D{{0,4}}\(|^\W*-|^\d\d?([./-]\d\d?[./-]\d\d|[./-]\d{{4}}$|/)|{_MONTH}|(?i:[ap]m)$"
 )
 """Finds a negative number, a date that does not begin with its year, or a time of the 12-hour clock."""
+_YEAR_FIRST = lazy_pattern(r"(?:19|20)\d\d(?:([-/.]?)(?:0[1-9]|1[0-2])(?:\1[0-3]\d(?:[T ]?\d\d.*)?)?)?")
+"""Matches a year, possibly followed by a month, a day and a time, as in ``2024/02`` or ``20240131120000``."""
+_CODE = lazy_pattern(r"[A-Z]{1,3}-?\d")
+"""Matches the start of a code such as ``B1``, ``C50.9`` or ``ID-2000``."""
+_HASH = lazy_pattern(r"(?i)(?=\d*[a-f])[0-9a-f]{8,}")
+_DIGITS_ONLY_HASH = lazy_pattern(r"\d{16,}")
+"""Matches a hash that happens to have no letter. That is so rare that a job would stop only after hours."""
+_MAX_PREFIX_CHARACTERS = 8
+"""A limit of up to this length, when compared with 16 digits or more, is taken for the prefix of a hash."""
 _DIGITS_TO_ZERO = str.maketrans("123456789", "0" * 9)
 
 
@@ -66,18 +75,25 @@ def is_number_like(text: str) -> bool:
 
 
 def sorts_by_letters(text: str, limit: str) -> bool:
-    """Return whether two number-like texts have the same order by their letters as by their values.
+    """Return whether two number-like texts can be ordered by their letters.
 
-    They do if their digits line up, and the most significant ones come first. The limit may leave out the
-    last parts of a date or a time.
+    Codes and hashes can, since they have no other order. Numbers and dates can if their digits line up, and
+    the most significant ones come first. The last parts of a date or a time may be left out.
 
     >>> sorts_by_letters("01067", "20095"), sorts_by_letters("2024-01-31", "2024-02")
     (True, True)
     >>> sorts_by_letters("10", "3"), sorts_by_letters("31.01.2024", "01.02.2024")
     (False, False)
     """
+    if _HASH.fullmatch(text) or (len(limit) <= _MAX_PREFIX_CHARACTERS and _DIGITS_ONLY_HASH.fullmatch(text)):
+        return True
     if _NEVER_SORTED.search(limit):
         return False
+    if _CODE.match(limit):
+        return True
     shape = text.translate(_DIGITS_TO_ZERO)
     limit_shape = limit.translate(_DIGITS_TO_ZERO)
-    return shape == limit_shape or shape.startswith((f"{limit_shape}-", f"{limit_shape}:"))
+    if shape == limit_shape or shape.startswith((f"{limit_shape}-", f"{limit_shape}:")):
+        return True
+    are_dates = bool(_YEAR_FIRST.fullmatch(text) and _YEAR_FIRST.fullmatch(limit))
+    return are_dates and (shape.startswith(limit_shape) or limit_shape.startswith(shape))

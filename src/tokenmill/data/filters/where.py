@@ -189,8 +189,9 @@ def _advise_on_wrong_type(test: ColumnTest, cell: Cell) -> str:
     may_be_notation = isinstance(cell.value, str) or test.operator != "="
     if may_be_notation and is_number_like(str(cell.value)):
         return (
-            "write a number without quotes, as in 1446.5, and a date as in '2024-01-31'; if the condition "
-            "already does, save the column in that notation, or read the .xlsx file instead of its CSV export"
+            "write a number without quotes, as in 1446.5, a date as in '2024-01-31', and an id or a postcode "
+            "with all its digits, as in '50000'; if the condition already does, save the column in that "
+            "notation, or read the .xlsx file instead of its CSV export"
         )
     return (
         "write a word in single quotes, and a number, true or false without quotes; to treat such cells as "
