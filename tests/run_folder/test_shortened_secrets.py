@@ -63,3 +63,15 @@ def test_shortened_text_shows_no_part_of_a_secret(shorten, tmp_path, monkeypatch
         shown = [clean_text(shorten(f"{padding}{SECRET} {padding}")) for padding in paddings]
     assert "***" in shown[0]
     assert "zq" not in "".join(shown)
+
+
+@pytest.mark.parametrize("wrap", [str, lambda text: {"key": [text]}], ids=["text", "mapping"])
+def test_wrong_value_shows_no_part_of_a_secret_with_spaces(wrap):
+    secret = "open the sesame now"
+    for num_words in range(40, 65):
+        error = wrong_value(wrap("x " * num_words + secret), "a number", Place(source="a"))
+        assert "open" not in Redactor([secret]).text(str(error))
+
+
+def test_wrong_value_gives_the_length_of_a_long_text():
+    assert wrong_value("x" * 130, "a number", Place(source="a")).got == "a value of 130 characters (str)"

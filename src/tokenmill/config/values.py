@@ -26,7 +26,6 @@ import pkgutil
 import re
 import socket
 import sys
-import textwrap
 import traceback
 import types
 import typing
@@ -42,6 +41,7 @@ from tokenmill.migrations.entries import current_entry, explain_removal
 
 T = TypeVar("T")
 Path = tuple[str, ...]
+_MAX_SHOWN_CHARACTERS = 120
 _ADDED_DEFAULT = "tokenmill.added"
 """Field metadata key for the default value at which ``plain`` omits the field."""
 _OUT_OF_RANGE = "a number is out of range"
@@ -321,11 +321,10 @@ def _describe(hint: Any) -> str:
 def wrong_value(value: Any, expected: str, place: Place, fix: str = "") -> ConfigError:
     """Make the error for a value of the wrong type."""
     key = place.path[-1] if place.path else "value"
-    text = repr(value)
-    # Cut between words, since half of a secret would not be recognized and redacted.
-    shown = (
-        text if len(text) <= 120 else textwrap.shorten(text, 120, placeholder=" ...", break_on_hyphens=False)
-    )
+    shown = repr(value)
+    # A long value is not cut, since half of a secret would not be recognized and redacted.
+    if len(shown) > _MAX_SHOWN_CHARACTERS:
+        shown = f"a value of {len(value if isinstance(value, str) else shown):,} characters"
     got = f"{shown} ({type(value).__name__})"
     return ConfigError(f"wrong value for {key!r}", where=str(place), expected=expected, got=got, fix=fix)
 
