@@ -8,7 +8,8 @@ import pytest
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account
 from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.errors import FormatError
+from tokenmill.run_folder.jobs.job import Job, Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]
@@ -115,3 +116,18 @@ def test_warc_content_in_an_arc_file_counts_as_one_broken_file(tmp_path: Path, w
         path.write_bytes(data)
         documents, account = read(whole(path))
         assert (documents, account.broken) == ([], {"not_arc": 1})
+
+
+@pytest.mark.parametrize(
+    ("name", "first_record"),
+    [("a.arc", RECORDS[1]), ("a.warc", b"WARC/1.0\r\nWARC-Type: warcinfo\r\nContent-Length: 0\r\n\r\n")],
+    ids=["arc", "warc"],
+)
+def test_error_for_a_damaged_archive_quotes_none_of_its_content(
+    tmp_path: Path, whole: Whole, name: str, first_record: bytes
+) -> None:
+    (tmp_path / name).write_bytes(first_record + b"ann@kettlefirm.de\n")
+    _, account = read(whole(tmp_path / name))
+    with pytest.raises(FormatError, match="expected the start of") as caught:
+        account.check(Job(name="extract", entry="tokenmill.data.pipeline.run"))
+    assert "kettlefirm" not in str(caught.value)

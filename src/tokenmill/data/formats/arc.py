@@ -26,7 +26,8 @@ def _read_head(text: ArchiveStream) -> tuple[Headers, int]:
     """Read a record's first line, and return the equivalent WARC headers and the body's length."""
     match = text.take_match(_LINE)
     if match is None:
-        raise ValueError(f"expected the start of an ARC record, but found {text.peek(40)!r}")
+        # The bytes are not quoted, since they may be part of a page with personal data.
+        raise ValueError("expected the start of an ARC record")
     url, _, date, num_bytes = match.groups()
     kind = b"arc_header" if url.startswith(b"filedesc:") else b"response"
     date = re.sub(rb"(....)(..)(..)(..)(..)(..)", rb"\1-\2-\3T\4:\5:\6Z", date)

@@ -56,7 +56,8 @@ _DIGESTS = ("md5", "sha1", "sha256", "sha512")
 def _read_head(text: ArchiveStream) -> tuple[Headers, int]:
     """Consume a WARC record's header, and return its fields and the length of its block."""
     if text.peek(5) != b"WARC/":
-        raise ValueError(f"expected the start of a WARC record, but found {text.peek(40)!r}")
+        # The bytes are not quoted, since they may be part of a page with personal data.
+        raise ValueError("expected the start of a WARC record")
     match = text.take_match(_HEAD)
     if match is None:
         raise EOFError("the end of a WARC record's header is missing")
