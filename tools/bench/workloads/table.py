@@ -228,7 +228,7 @@ WORKLOADS = {
         models.own_evaluation, models.peer_evaluation, "lm-evaluation-harness", Sizes(4, 400, "questions"),
         agree=within(1e-9)),
     "clean-scores": Workload(
-        *vary(models.find_seen_items), "a script with a set of 12-grams", Sizes(3, 2000, "rows of 3 kB")),
+        *vary(models.find_seen_items), "a script with a set of 12-grams", Sizes(3, 8000, "rows of 3 kB")),
     "best-answers": Workload(  # a question has no best answer if all of its samples were cut off
         *vary(models.sample_answers), "the same samples without a judge", Sizes(2, 24, "questions"),
         agree=lambda ours, theirs: ours <= theirs / 4),
