@@ -49,7 +49,8 @@ def group_by_source(task: Task, name: str, *, as_listed: bool) -> dict[str, list
 def are_files_sources(task: Task, name: str) -> bool:
     """Return whether the user has arranged an input's files as several sources, whatever they record."""
     folder = open_job_folder(task)
-    if folder.num_shards() is None or folder.sources[name].results:
+    source = folder.sources.get(name) if folder.num_shards() is not None else None
+    if source is None or source.results:  # an input that is an empty list has no source
         return False
     return _count_planned_sources(folder, name) > 1
 
