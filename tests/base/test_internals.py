@@ -134,7 +134,8 @@ def test_aten_operator_with_a_different_signature_counts_as_missing(arguments, f
     assert internals.has_internal("torch.ops.aten.mm", arguments) == fits
 
 
-def test_selective_recomputation_skips_aten_operators_that_are_missing(take_away):
+def test_selective_recomputation_skips_aten_operators_that_are_missing(take_away, monkeypatch):
+    monkeypatch.setattr(recompute, "is_onednn_faster", lambda: False)
     take_away("torch.ops.aten._grouped_mm")
     assert recompute._saved_ops.__wrapped__(("mm", "_grouped_mm")) == [torch.ops.aten.mm.default]
 
