@@ -1,6 +1,7 @@
 import ast
 import io
 import json
+import re
 import subprocess
 import sys
 import tarfile
@@ -189,7 +190,8 @@ def test_damaged_code_archive_yields_no_files_and_is_counted(project, ending):
     path.write_bytes(data[: 1024 if ending == "tar" else len(data) * 2 // 3])
     account = Account()
     assert read(path, account) == []
-    assert account.lost_files == {str(path): "1 damaged"}
+    assert list(account.lost_files) == [str(path)]
+    assert re.fullmatch("1 damaged, first: .+", account.lost_files[str(path)])
 
 
 def test_unreadable_repository_is_counted_with_its_reason(tmp_path, project, monkeypatch):

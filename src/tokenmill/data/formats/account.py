@@ -309,9 +309,10 @@ class Account:
         Raises:
             FormatError: ``is_strict`` is set.
         """
+        problem = detail.partition("\n")[0].removesuffix(":")  # tarfile adds a line for each compression
         if reason not in self.broken:
-            self._examples[reason] = f"{where}: {detail or reason}"
-        self._first_detail = self._first_detail or detail
+            self._examples[reason] = f"{where}: {problem or reason}"
+        self._first_detail = self._first_detail or problem
         self.broken[reason] = self.broken.get(reason, 0) + count
         if reason == "cut_off":
             self.lost_files[where] = "ends too early"
