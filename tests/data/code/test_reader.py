@@ -25,7 +25,7 @@ from tokenmill.data.source_files import sources
 from tokenmill.data.source_files.notebooks import convert_notebook
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.run_folder.changes import changed_inputs
+from tokenmill.run_folder.changes import find_input_changes
 from tokenmill.run_folder.jobs.plan import cut
 from tokenmill.run_folder.listing.cache import listings
 from tokenmill.run_folder.listing.locations import files_of_paths
@@ -403,7 +403,8 @@ def test_incremental_code_run_reads_only_repositories_with_a_new_commit(tmp_path
     with pytest.raises(ConfigError, match="skip_licence_headers"):
         run("mixed", f"inputs.earlier={tmp_path}/first", "skip_licence_headers=false")
     second = run("second", f"inputs.earlier={tmp_path}/first")
-    assert changed_inputs(first["filter"]) == [f"{two} is at a different commit"]
+    [change] = find_input_changes(first["filter"], with_missing=True)
+    assert str(change) == f"{two} is at a different commit"
     assert [piece.url for shard in second["filter"].plan() for piece in shard.inputs["source"]] == [str(two)]
     [pieces] = cut(files_of_paths([second["join"].at("data/documents")], "parts"), 1 << 40, split_files=False)
     assert [[file["id"] for file in part.metadata["files"]] for part in read_documents(pieces)] == [
