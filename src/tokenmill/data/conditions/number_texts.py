@@ -28,13 +28,13 @@ _NEVER_SORTED = lazy_pattern(
 """Finds a negative number, a date that does not begin with its year, or a time of the 12-hour clock."""
 _YEAR_FIRST = lazy_pattern(r"(?:19|20)\d\d(?:([-/.]?)(?:0[1-9]|1[0-2])(?:\1[0-3]\d(?:[T ]?\d\d.*)?)?)?")
 """Matches a year, possibly followed by a month, a day and a time, as in ``2024/02`` or ``20240131120000``."""
-_CODE = lazy_pattern(r"[A-Z]{1,3}-?\d")
-"""Matches the start of a code such as ``B1``, ``C50.9`` or ``ID-2000``."""
+_CODE = lazy_pattern(r"[A-Z]{1,3}-?(\d+)(?:\.\d+)?")
+"""Matches a code such as ``B1``, ``C50.9`` or ``ID-2000``. The group is its first number."""
 _HASH = lazy_pattern(r"(?i)(?=\d*[a-f])[0-9a-f]{8,}")
-_DIGITS_ONLY_HASH = lazy_pattern(r"\d{16,}")
+_DIGITS_ONLY_HASH = lazy_pattern(r"\d{32,}")
 """Matches a hash that happens to have no letter. That is so rare that a job would stop only after hours."""
 _MAX_PREFIX_CHARACTERS = 8
-"""A limit of up to this length, when compared with 16 digits or more, is taken for the prefix of a hash."""
+"""A limit of up to this length, when compared with 32 digits or more, is taken for the prefix of a hash."""
 _DIGITS_TO_ZERO = str.maketrans("123456789", "0" * 9)
 
 
@@ -77,7 +77,7 @@ def is_number_like(text: str) -> bool:
 def sorts_by_letters(text: str, limit: str) -> bool:
     """Return whether two number-like texts can be ordered by their letters.
 
-    Codes and hashes can, since they have no other order. Numbers and dates can if their digits line up, and
+    Hashes can, since they have no other order. Codes, numbers and dates can if their digits line up, and
     the most significant ones come first. The last parts of a date or a time may be left out.
 
     >>> sorts_by_letters("01067", "20095"), sorts_by_letters("2024-01-31", "2024-02")
@@ -89,7 +89,9 @@ def sorts_by_letters(text: str, limit: str) -> bool:
         return True
     if _NEVER_SORTED.search(limit):
         return False
-    if _CODE.match(limit):
+    code = _CODE.fullmatch(text)
+    limit_code = _CODE.fullmatch(limit)
+    if code and limit_code and len(code[1]) == len(limit_code[1]):  # R50 and R100 may be amounts of money
         return True
     shape = text.translate(_DIGITS_TO_ZERO)
     limit_shape = limit.translate(_DIGITS_TO_ZERO)
