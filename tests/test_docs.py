@@ -143,10 +143,16 @@ def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr("tokenmill.data.classifiers.language_id.obtain", lambda **_: False)  # no network
+    forget_modules(tmp_path)  # another test may have imported a module of the same name
     yield
-    own = {path.stem for path in tmp_path.iterdir()} - {"tests"}
+    forget_modules(tmp_path)  # other tests expect that there is no such module
+
+
+def forget_modules(folder: Path) -> None:
+    """Remove the modules that are named like a folder's files from ``sys.modules``."""
+    own = {path.stem for path in folder.iterdir()} - {"tests"}
     for name in [name for name in sys.modules if name.partition(".")[0] in own]:
-        del sys.modules[name]  # other tests expect that there is no such module
+        del sys.modules[name]
 
 
 @pytest.mark.parametrize("line", QUICK)
